@@ -1,4 +1,4 @@
-"""The cluster's page in the admin: the facts of `raftctl status`, and its verbs for those who may."""
+"""The cluster's page in the admin: the facts of `raftctl status`, and its commands for staff with the permission."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             if verb == "backup":
                 return _download(alias)
             self.message_user(request, _done(verb, alias, name))
-        except (steering.Refused, cluster_status.Unreachable, ReplicationError) as refusal:
+        except (steering.CommandRefused, cluster_status.Unreachable, ReplicationError) as refusal:
             self.message_user(request, str(refusal), messages.ERROR)
         return HttpResponseRedirect(request.path)
 
@@ -139,7 +139,7 @@ def _done(verb: str, alias: str, name: str) -> str:
         if (
             name != get_settings().node_id
         ):  # A load balancer stands between the page and its button.
-            raise steering.Refused(
+            raise steering.CommandRefused(
                 gettext(
                     "Nothing was changed: your request came to node %(other)s, not to %(node)s. Run on the machine of "
                     "%(node)s: manage.py raftctl resync."
@@ -158,7 +158,7 @@ def _download(alias: str) -> HttpResponse:
     check_source(alias, timeout_s=STATUS_TIMEOUT_S)
     database = database_path(alias)
     if database.exists() and database.stat().st_size > DOWNLOAD_BYTES_MAX:
-        raise steering.Refused(
+        raise steering.CommandRefused(
             gettext(
                 "The database is larger than %(size)s, too large to download here. Run on the machine: manage.py "
                 "raftctl backup FILE."
@@ -188,11 +188,13 @@ def _group(alias: str) -> dict[str, Any]:
         {"is": member, "ago": cluster_status.ago(member.last_contact_ms)}
         for member in cluster_status.members(status)
     ]
-    hearsay = cluster_status.hearsay(status)
+    reported_by = cluster_status.reported_by(status)
     role = cluster_status.role_name(status.get("role"))
     held_up_by = status.get("log_held_up_by")
     held_up = cluster_status.held_up(held_up_by) if held_up_by else ""
-    shown.update(status=status, role=role, members=members, hearsay=hearsay, held_up=held_up)
+    shown.update(
+        status=status, role=role, members=members, reported_by=reported_by, held_up=held_up
+    )
     return shown
 
 

@@ -1,7 +1,7 @@
 """`lock("name")`: one process of the whole cluster at a time.  `leader_only`: on one machine of all.
 
 A process that wants a lock inserts a row, its place in the queue, with a token one higher than the last.
-The process with the lowest token has the lock.  `select_for_update()` on the lock's row decides who comes
+The process with the lowest token has the lock.  `select_for_update()` on the lock's row decides which comes
 first.  A thread renews the row while its process lives.  A process that waits polls the local database, and
 deletes rows before its own that were not renewed in time.
 
@@ -53,7 +53,7 @@ class HeldLock:
         self.using = using
         self.lease_s = lease_s
         self.token = 0
-        """Larger than those of all who had the lock before: a service that keeps the largest it has seen
+        """Larger than those of all earlier holders: a service that keeps the largest it has seen
         can refuse writes of a process that has lost the lock without noticing."""
         self.lost = False
         """Whether it is known that others may have the lock."""

@@ -187,7 +187,7 @@ def told_ms(status: Mapping[str, Any]) -> int | None:
     return told
 
 
-def hearsay(status: Mapping[str, Any]) -> str:
+def reported_by(status: Mapping[str, Any]) -> str:
     """From whom a follower knows what it shows of the others, and how old that is; empty for a leader."""
     leader, told = status.get("leader"), ago(told_ms(status))
     if leader in {None, status.get("node")}:

@@ -1,7 +1,7 @@
 """Changes members and leader of a cluster, for `raftctl` and the admin.
 
 Every change is an entry that any machine may propose; the leader carries it out.  `steer` says what it has
-come to, and raises `Refused` with what to do instead.
+come to, and raises `CommandRefused` with what to do instead.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ WAIT_S = 15.0
 LOOK_S = 0.1
 
 
-class Refused(Exception):
+class CommandRefused(Exception):
     """Nothing was changed; says why, and what to do."""
 
 
-class Done(Refused):
+class Done(CommandRefused):
     """There is nothing to change."""
 
 
@@ -70,12 +70,12 @@ def _add(alias: str, name: str, url: str, *, timeout_s: float) -> Change:
     """Let a machine of this name join."""
     status = _status(alias, timeout_s)
     if not NAME_PATTERN.fullmatch(name):
-        raise Refused(
+        raise CommandRefused(
             gettext("%(name)r cannot be a node id. Use %(rule)s.")
             % {"name": name, "rule": NAME_RULE}
         )
     if problem := url_problem(url):
-        raise Refused(
+        raise CommandRefused(
             gettext("%(url)r is no address of a node: %(problem)s.")
             % {"url": url, "problem": problem}
         )
@@ -89,7 +89,7 @@ def _add(alias: str, name: str, url: str, *, timeout_s: float) -> Change:
     url = url.rstrip("/")
     addresses = {**status["expected"], **{row["id"]: row["address"] for row in status["members"]}}
     if taken := [other for other in addresses if addresses[other] == url and other != name]:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "%(url)s is the address of node %(other)s. Each node needs an address of its own."
             )
@@ -131,7 +131,7 @@ def _replace(alias: str, name: str, *, timeout_s: float) -> Change:
     if address is None:
         address = _member(status, name)["address"]
         if _health(status)[name] is Health.GOOD or name == status["node"]:
-            raise Refused(
+            raise CommandRefused(
                 gettext(
                     "Node %(name)s is in step. Stop its raftnode first, if another machine is to take its place."
                 )
@@ -172,21 +172,21 @@ def _transfer(alias: str, name: str, *, timeout_s: float) -> Change:
     if status["leader"] == name:
         raise Done(gettext("Node %(name)s leads already.") % {"name": name})
     if not row["voter"]:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "Node %(name)s has no vote and cannot lead. First: manage.py raftctl promote %(name)s."
             )
             % {"name": name}
         )
     if _health(status)[name] in {Health.SILENT, Health.UNHEARD}:
-        raise Refused(
+        raise CommandRefused(
             gettext("Node %(name)s cannot be reached. Start its raftnode first.") % {"name": name}
         )
 
     def outcome() -> str:
         if _wait(alias, timeout_s, lambda now: now["leader"] == name):
             return gettext("Node %(name)s leads now.") % {"name": name}
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "Node %(name)s did not take over in time. See what is the matter: manage.py raftctl status."
             )
@@ -221,18 +221,18 @@ def settled(alias: str, *, timeout_s: float, level: int) -> dict[str, Any]:
             break
         time.sleep(LOOK_S)
     if status["leader"] is None and status["cluster_id"]:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "No leader is known, so most likely no majority of the members can be reached, and nothing "
                 "can be changed. See which ones have to be started: manage.py raftctl status."
             )
         )
     if not status["cluster_id"]:
-        raise Refused(
+        raise CommandRefused(
             gettext("Nothing was changed, since this machine is in no cluster yet: %(reason)s.")
             % {"reason": status["not_ready_reason"]}
         )
-    raise Refused(
+    raise CommandRefused(
         gettext(
             "The members work at level %(level)d, and this command needs level %(needed)d. Install the newest "
             "release on all members, start them all, and try again after a few seconds."
@@ -266,7 +266,7 @@ def _check_rest(status: Mapping[str, Any], name: str) -> None:
     """Refuse to remove a member without which the others cannot decide."""
     others = sorted(row["id"] for row in status["members"] if row["voter"] and row["id"] != name)
     if not others:
-        raise Refused(
+        raise CommandRefused(
             gettext("Node %(name)s is the only member with a vote. Let another join first.")
             % {"name": name}
         )
@@ -275,7 +275,7 @@ def _check_rest(status: Mapping[str, Any], name: str) -> None:
     lacking = {Health.SILENT, Health.UNHEARD, Health.BEHIND}
     silent = [other for other in others if health[other] in lacking]
     if 2 * (len(others) - len(silent)) <= len(others):
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "Without %(name)s the cluster would have no majority, since %(silent)s cannot be reached or is "
                 "behind. Start or replace %(silent)s first, or wait until manage.py raftctl status shows it in step."

@@ -103,7 +103,7 @@ class Cluster:
 
 
 def replicated_entries(count: int, *, batch: int, members: int = 3, size: int = 100) -> float:
-    """Entries per second, proposed at the leader in batches and applied by everybody."""
+    """Entries per second, proposed at the leader in batches and applied by all nodes."""
     cluster = Cluster(members)
     count = count // batch * batch
     taken = seconds(lambda: cluster.replicate(count, batch, bytes(size)))

@@ -33,7 +33,7 @@ def replicated(
     log_length: int = 0,
     codec: bool = True,
 ) -> float:
-    """Entries per second, proposed at the leader in batches and applied by everybody."""
+    """Entries per second, proposed at the leader in batches and applied by all nodes."""
     cluster = Cluster(members, log_length=log_length, codec=codec)
     before = dict(cluster.applied)
     data = bytes(size)

@@ -87,7 +87,7 @@ def start_alone(node: Node) -> None:
 
 def pre_campaign(node: Node) -> None:
     """Ask the voters whether this node could win an election."""
-    node.courtesy_ms = 0
+    node.priority_delay_ms = 0
     node.reset_election_timer()
     if not node.promotable:
         return

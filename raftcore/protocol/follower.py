@@ -47,7 +47,7 @@ def on_append_entries(node: Node, message: AppendEntries) -> None:
 def on_heartbeat(node: Node, message: Heartbeat) -> None:
     """The leader is there, and knows this much of this node's log to be committed."""
     if message.term >= node.current_term:
-        node.courtesy_ms = priority.waiting_ms(node.config, message.ahead)
+        node.priority_delay_ms = priority.waiting_ms(node.config, message.ahead)
         node.follow(message.term, message.leader)
         node.log.commit_to(message.leader_commit)
         node.clock.follow(message.time_ms, node.now_ms)

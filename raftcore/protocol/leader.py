@@ -13,7 +13,7 @@ from raftcore.state.progress import Progress, ProgressState
 from raftcore.types import Entry, EntryKind, NodeId, Role
 
 _DISK_READS_MAX = 2
-"""AppendEntries per follower and turn that need a disk read: the driver's loop waits for it."""
+"""AppendEntries per follower and call that need a disk read: the driver's loop waits for it."""
 
 
 def become_leader(node: Node) -> None:

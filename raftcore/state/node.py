@@ -17,7 +17,7 @@ from raftcore.state.clock import ClusterClock
 from raftcore.state.leading import Leading
 from raftcore.state.log import RaftLog
 from raftcore.state.outbox import Outbox
-from raftcore.state.reads import Reads
+from raftcore.state.reads import PendingReads
 from raftcore.types import (
     Entry,
     EntryKind,
@@ -69,7 +69,6 @@ class Node:
         "clock",
         "compaction",
         "config",
-        "courtesy_ms",
         "current_term",
         "election_due_ms",
         "heard_leader_ms",
@@ -81,6 +80,7 @@ class Node:
         "offers",
         "outbox",
         "postponed",
+        "priority_delay_ms",
         "promised_to",
         "promised_until_ms",
         "reads",
@@ -116,7 +116,7 @@ class Node:
         self.compaction = Compaction()
         self.installing: Installing | None = None
         self.outbox = Outbox()
-        self.reads = Reads.of(rng)
+        self.reads = PendingReads.of(rng)
         self.clock = ClusterClock(log.last_time_ms(), now_ms)
         self.current_term = hard_state.current_term
         self.voted_for = hard_state.voted_for
@@ -142,7 +142,7 @@ class Node:
         self.transfer_election = False
         self.resend_due_ms: int | None = None
         self.election_due_ms: int | None = None
-        self.courtesy_ms = 0
+        self.priority_delay_ms = 0
         """How much longer it waits before an election, so that others can campaign first."""
         self.stood_back = 0
         """Elections that a node of priority 0 has skipped since there was last a leader."""
@@ -195,7 +195,7 @@ class Node:
         if self.promotable:
             timeout_ms = self.config.election_timeout_ms
             timeout_ms = self.rng.randrange(timeout_ms, 2 * timeout_ms)
-            self.election_due_ms = self.now_ms + timeout_ms + self.courtesy_ms
+            self.election_due_ms = self.now_ms + timeout_ms + self.priority_delay_ms
 
     def become_follower(self, term: int, leader: NodeId | None) -> None:
         """Follow, in this term or a later one.

@@ -43,7 +43,7 @@ class Confirmed:
 
 
 @dataclass(slots=True)
-class Reads:
+class PendingReads:
     """Every read without an outcome; at most `Config.reads_max` of this node, and one question of
     each other member."""
 
@@ -67,7 +67,7 @@ class Reads:
     refused: list[ReadRefused] = field(default_factory=list)
 
     @classmethod
-    def of(cls, rng: random.Random) -> Reads:
+    def of(cls, rng: random.Random) -> PendingReads:
         return cls(next_request=rng.getrandbits(62))
 
     @property
@@ -91,3 +91,6 @@ class Reads:
             outcomes += [ReadReady(read_id, done.index) for read_id in done.reads]
             self.pending -= len(done.reads)
         return outcomes
+
+
+Reads = PendingReads  # Its name in earlier releases.

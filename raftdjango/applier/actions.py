@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import Refused
+from raftdjango.applier.faults import Rejected
 from raftdjango.applier.references import MESSAGE
 from raftdjango.writeset import Verdict, VerdictKind
 
@@ -53,7 +53,7 @@ def check_restrictions(operations: Operations, plan: Plan, old: Row) -> None:
             continue
         if operations.select(foreign_key.child_sql, values):
             kind = VerdictKind.INTEGRITY_ERROR
-            raise Refused(Verdict(kind, table=foreign_key.child, message=MESSAGE))
+            raise Rejected(Verdict(kind, table=foreign_key.child, message=MESSAGE))
 
 
 def update_with_actions(
@@ -66,7 +66,7 @@ def update_with_actions(
     """Change a row and do what the foreign keys that refer to its old values say."""
     if depth > DEPTH_MAX:
         message = "too many levels of trigger recursion"
-        raise Refused(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message))
+        raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message))
     new = operations.update_row(plan, row, changes)
     for link in plan.incoming:
         old_values, new_values = link.values(row), link.values(new)

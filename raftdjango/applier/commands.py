@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import Refused
+from raftdjango.applier.faults import Rejected
 from raftdjango.applier.keys import lease
 from raftdjango.applier.tables import LEVEL_ROW, LOCK, MEMBER, STATE
 from raftdjango.writeset import (
@@ -127,7 +127,7 @@ def _bind(cursor: sqlite3.Cursor, command: BindIncarnation) -> Verdict:
         f"SELECT incarnation FROM main.{MEMBER} WHERE node_id = ?", (command.node_id,)
     ).fetchall()
     if bound != command.incarnation:
-        raise Refused(
+        raise Rejected(
             Verdict(VerdictKind.CONFLICT, table=MEMBER, key=(command.node_id,), message="bound")
         )
     return _APPLIED
@@ -162,7 +162,7 @@ def check_fence(cursor: sqlite3.Cursor, fence: bytes) -> None:
     Whether the lock's time is over is no matter: as long as no other took it, no other migrated.
     """
     if lock_holder(cursor)[0] != fence:
-        raise Refused(_FENCED_OFF)
+        raise Rejected(_FENCED_OFF)
 
 
 def lock_holder(cursor: sqlite3.Cursor) -> tuple[bytes | None, int]:

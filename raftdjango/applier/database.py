@@ -79,7 +79,7 @@ def copy_database(
         time.sleep(pause_s)
 
     with closing(sqlite3.connect(path, isolation_level=None)) as target:
-        # Until it is whole the file is nothing that anybody would want back.
+        # An unfinished copy is worthless, so it needs no journal.
         target.execute("PRAGMA journal_mode = OFF")
         target.execute("PRAGMA synchronous = OFF")
         source.backup(target, pages=COPY_STEP_PAGES, progress=step)

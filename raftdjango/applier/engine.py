@@ -20,7 +20,7 @@ from raftdjango.applier.entries import Applied
 from raftdjango.applier.faults import (
     EnvironmentFault,
     OutOfOrder,
-    Refused,
+    Rejected,
     VerificationFailed,
     environment_fault,
     is_too_long,
@@ -386,7 +386,7 @@ class Applier:
                 self._next_state = replace(self._next_state, schema_version=entry.index)
                 return Verdict(VerdictKind.APPLIED)
             verdict = commands.run(self._cursor, self._schema, body, entry.time_ms)
-        except Refused as refused:
+        except Rejected as refused:
             return refused.verdict
         if isinstance(body, FormCluster):
             self._next_state = tables.read_state(self._connection) or self._next_state
@@ -422,11 +422,11 @@ class Applier:
     def _run_whole(
         self, entry: LogEntry, write_set: WriteSet, statements: list[Statement]
     ) -> Verdict:
-        """All of a write-set, or nothing and `Refused`."""
+        """All of a write-set, or nothing and `Rejected`."""
         self._cursor.execute(f"SAVEPOINT {_ENTRY}")
         try:
             verdict = self._run(write_set, statements)
-        except Refused:
+        except Rejected:
             if statements:
                 self._schema.forget()
             self._undo()
@@ -446,12 +446,12 @@ class Applier:
             # A rename shows its new name to no authorizer.
             if strangers := tables.strangers(self._connection):
                 message = f"the name {strangers[0]} is reserved"
-                raise Refused(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message))
+                raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message))
             after_statements(self._cursor, self._schema, self._operations.changed)
         expected = write_set.expected_digest
         if expected and expected != expected_digest(self._connection, write_set):
             raise VerificationFailed(
-                "Verify mode: the tables differ from what they were after the speculative run."
+                "Verify mode: the tables differ from what they were in the local transaction."
             )
         return verdict
 

@@ -52,10 +52,10 @@ class OutOfOrder(EnvironmentFault):
 
 
 class VerificationFailed(EnvironmentFault):
-    """Verify mode: after applying, the touched tables differ from the speculative run's."""
+    """Verify mode: after applying, the touched tables differ from the local transaction's."""
 
 
-class Refused(Exception):
+class Rejected(Exception):
     """The entry in progress gets this verdict; what it did so far is undone."""
 
     def __init__(self, verdict: Verdict) -> None:
@@ -99,3 +99,6 @@ def environment_fault(error: Exception, where: str) -> EnvironmentFault:
     """The fault that an SQLite error is to the node."""
     name = getattr(error, "sqlite_errorname", type(error).__name__)
     return EnvironmentFault(f"The database failed {where}: {error} ({name}).")
+
+
+Refused = Rejected  # Its name in earlier releases.

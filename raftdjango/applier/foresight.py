@@ -12,7 +12,7 @@ each moves it by one or not at all, so the keys that it has in both cases are to
 
 The migration lock is changed by nothing but its own commands, so all of them are foretold.  A long
 migration, which has the write lock, thus neither waits for the renewal of its own migration lock,
-nor loses the write lock to it or to others who ask for theirs.
+nor loses the write lock to it or to workers that ask for theirs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.commands import lock_holder
 from raftdjango.applier.entries import Applied
-from raftdjango.applier.faults import Refused
+from raftdjango.applier.faults import Rejected
 from raftdjango.applier.keys import first_key, leasable, next_key, sequences
 from raftdjango.applier.schema import ACTIONS
 from raftdjango.writeset import (
@@ -76,7 +76,7 @@ def foresee(
                 told.append(Applied(entry.index, command.proposal_id, verdict, entry.time_ms))
             else:
                 ahead.note(command)
-        except (_Unknown, Refused, MalformedCommand):
+        except (_Unknown, Rejected, MalformedCommand):
             break
     return told
 

@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import EnvironmentFault, Refused
+from raftdjango.applier.faults import EnvironmentFault, Rejected
 from raftdjango.applier.outcomes import PRUNE_EVERY
 from raftdjango.writeset import (
     BlindDelete,
@@ -96,7 +96,7 @@ def light_group(entries: Sequence[LogEntry], operations: Operations) -> Group | 
                 return None
             if any(_is_more(each, operations) for each in write_set.operations):
                 return None
-    except (EnvironmentFault, Refused):
+    except (EnvironmentFault, Rejected):
         return None  # As the full way will say.
     return light or None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import Refused
+from raftdjango.applier.faults import Rejected
 from raftdjango.applier.tables import KEY, quote
 from raftdjango.writeset import KeyLease, Verdict, VerdictKind
 from raftdjango.writeset.chosen_keys import NO_KEYS_LEFT
@@ -22,8 +22,8 @@ KEYS = "keys"
 """Message of the conflict: part of stored verdicts, a word for programs."""
 
 
-def _refused(table: str, message: str) -> Refused:
-    return Refused(Verdict(VerdictKind.OPERATIONAL_ERROR, table=table, message=message))
+def _refused(table: str, message: str) -> Rejected:
+    return Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, table=table, message=message))
 
 
 _COUNTER = "SELECT max(CAST(seq AS INTEGER)) FROM main.sqlite_sequence WHERE name = ?"
@@ -112,7 +112,7 @@ def check_unused(
         return  # The write-set makes it.
     following = next_key(cursor, declared.table.name) if or_leased else 0
     if max(following, highest_key(schema, declared) + 1) > first:
-        raise Refused(Verdict(VerdictKind.CONFLICT, table=name, message=KEYS))
+        raise Rejected(Verdict(VerdictKind.CONFLICT, table=name, message=KEYS))
 
 
 def lease_used(cursor: sqlite3.Cursor, schema: Schema, name: str) -> None:

@@ -1,6 +1,6 @@
 """Row operations and statements of one write-set, in order, against the database.
 
-Whatever does not hold raises `Refused` with the verdict; undoing is the caller's part.
+Whatever does not hold raises `Rejected` with the verdict; undoing is the caller's part.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.actions import check_restrictions, delete_with_actions, update_with_actions
-from raftdjango.applier.faults import Refused, is_same_everywhere, is_too_long, message_of
+from raftdjango.applier.faults import Rejected, is_same_everywhere, is_too_long, message_of
 from raftdjango.applier.keys import check_unused, choose, highest_key, lease_used
 from raftdjango.applier.plans import Plan
 from raftdjango.applier.references import MESSAGE, References, sort_key
@@ -52,9 +52,9 @@ PLANS_MAX = 4096
 _CAPTURED = (Insert, Update, Delete, ValidatedRead)
 
 
-def conflict(table: Table, key: Row, message: str) -> Refused:
+def conflict(table: Table, key: Row, message: str) -> Rejected:
     """The verdict that another transaction came first."""
-    return Refused(Verdict(VerdictKind.CONFLICT, table=table.name, key=key, message=message))
+    return Rejected(Verdict(VerdictKind.CONFLICT, table=table.name, key=key, message=message))
 
 
 class Operations:
@@ -100,7 +100,7 @@ class Operations:
         }
 
     def run(self, write_set: WriteSet) -> Verdict:
-        """Make all changes and check all foreign keys; the verdict, or `Refused`."""
+        """Make all changes and check all foreign keys; the verdict, or `Rejected`."""
         self.references.clear()
         self.row_count, self.rows = 0, []
         self.changed.clear()
@@ -125,7 +125,7 @@ class Operations:
             except (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError) as error:
                 if not is_same_everywhere(error) or (self.bounded and is_too_long(error)):
                     raise
-                raise Refused(_verdict(first, error)) from error
+                raise Rejected(_verdict(first, error)) from error
         for name in sorted(self._keys_chosen):
             lease_used(self._cursor, self._schema, name)
         if not write_set.foreign_keys_off:
@@ -172,7 +172,7 @@ class Operations:
         if violated := self.references.violation(self._cursor):
             captured = any(isinstance(operation, _CAPTURED) for operation in operations)
             kind = VerdictKind.CONSTRAINT_CONFLICT if captured else VerdictKind.INTEGRITY_ERROR
-            raise Refused(Verdict(kind, table=violated.child, message=MESSAGE))
+            raise Rejected(Verdict(kind, table=violated.child, message=MESSAGE))
 
     # Captured ------------------------------------------------------------------------------------
 
@@ -187,7 +187,7 @@ class Operations:
             # SQLite allows that where a part of the key is NULL.
             message = f"the key is not unique in table {plan.table.name}"
             kind = VerdictKind.OPERATIONAL_ERROR
-            raise Refused(Verdict(kind, table=plan.table.name, key=key, message=message))
+            raise Rejected(Verdict(kind, table=plan.table.name, key=key, message=message))
         row: Row = rows[0]
         if not before:
             raise conflict(plan.table, key, PRESENT)
@@ -332,7 +332,7 @@ class Operations:
             return
         if highest_key(self._schema, declared) + len(operations) > INTEGER_MAX:
             message = f"table {plan.table.name} has no keys left"
-            raise Refused(
+            raise Rejected(
                 Verdict(VerdictKind.OPERATIONAL_ERROR, table=plan.table.name, message=message)
             )
 

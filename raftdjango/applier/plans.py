@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeVar
 
-from raftdjango.applier.faults import Refused
+from raftdjango.applier.faults import Rejected
 from raftdjango.applier.tables import PREFIX, quote
 from raftdjango.writeset import Row, Table, Value, Verdict, VerdictKind
 
@@ -48,7 +48,9 @@ class Plan:
     def __init__(self, table: Table, schema: Schema) -> None:
         if table.name.lower().startswith(PREFIX):
             message = f"table {table.name} may not be modified"
-            raise Refused(Verdict(VerdictKind.OPERATIONAL_ERROR, table=table.name, message=message))
+            raise Rejected(
+                Verdict(VerdictKind.OPERATIONAL_ERROR, table=table.name, message=message)
+            )
         self.table = table
         self.name = f"main.{quote(table.name)}"
         self.where = " AND ".join(f"{quote(table.columns[place])} IS ?" for place in table.key)

@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import Refused, is_same_everywhere
+from raftdjango.applier.faults import Rejected, is_same_everywhere
 from raftdjango.writeset import Verdict, VerdictKind, rows_digest, storage_sql
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ READ = "read"
 
 
 def check(connection: sqlite3.Connection, changes: Changes, reads: Reads) -> None:
-    """Raise `Refused` unless every read would give the same now.  Before the entry's own changes."""
+    """Raise `Rejected` unless every read would give the same now.  Before the entry's own changes."""
     if changed := _changed(changes, reads.tables, reads.log_index):
         raise _conflict(changed[0])
     for query in reads.queries:
@@ -33,8 +33,8 @@ def _changed(changes: Changes, tables: Iterable[str], since: int) -> list[str]:
     return [table for table in tables if changes.last(table) > since]
 
 
-def _conflict(table: str) -> Refused:
-    return Refused(Verdict(VerdictKind.CONFLICT, table=table, message=READ))
+def _conflict(table: str) -> Rejected:
+    return Rejected(Verdict(VerdictKind.CONFLICT, table=table, message=READ))
 
 
 def _gives_the_same(connection: sqlite3.Connection, query: Query) -> bool:

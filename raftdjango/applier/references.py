@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.applier.faults import Refused
+from raftdjango.applier.faults import Rejected
 from raftdjango.writeset import Verdict, VerdictKind
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class References:
     def _note(self, link: Link, rows: Iterable[Row]) -> None:
         foreign_key = link.foreign_key
         if foreign_key.broken:
-            raise Refused(Verdict(VerdictKind.OPERATIONAL_ERROR, message=foreign_key.broken))
+            raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=foreign_key.broken))
         touched = self._touched.setdefault(foreign_key, {})
         for row in rows:
             values = link.values(row)

@@ -68,7 +68,7 @@ def completed(live: sqlite3.Connection, schema: Schema, path: Path) -> Iterator[
 def match_pages(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
     """Give `new` pages of the size that `live` has: SQLite copies pages, and those of a database in use keep theirs.
 
-    It is written anew if they differ: better before anybody waits for it.
+    It is written anew if they differ: better before writers wait for it.
     """
     ((size,),) = live.execute("PRAGMA main.page_size").fetchall()
     if new.execute("PRAGMA main.page_size").fetchall() != [(size,)]:

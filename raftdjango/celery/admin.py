@@ -1,4 +1,4 @@
-"""Which scheduler is active, who waits for locks, and what is not sent yet.
+"""Which scheduler is active, which processes wait for locks, and what is not sent yet.
 
 The schedule and its last runs have pages of django-celery-beat's own.
 """
@@ -32,13 +32,13 @@ class Watched(admin.ModelAdmin):  # type: ignore[type-arg]
 
 @admin.register(LockPlace)
 class LockPlaceAdmin(Watched):
-    """Holders of locks, the active scheduler among them, and who waits for them."""
+    """Holders of locks, the active scheduler among them, and the processes that wait."""
 
     list_display = ("lock", "holder", "token", "has_it")
     ordering = ("lock", "token")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[LockPlace]:
-        """Also remember who is first in each line."""
+        """Also remember which process is first in each line."""
         places = super().get_queryset(request)
         self._first = dict(places.order_by("-token").values_list("lock", "token"))
         return places

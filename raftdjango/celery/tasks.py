@@ -65,4 +65,4 @@ def clear_sessions() -> None:
 
 
 def _silently(*_: Any) -> None:
-    """Nobody watches the progress."""
+    """A task shows no progress."""

@@ -64,7 +64,7 @@ class Absence:
         come, or none can."""
         if waits_for_itself() or closed(self._socket):
             return True
-        if self._is_somebody_there():
+        if self._is_raftnode_there():
             self._since = None
             return False
         now = time.monotonic()
@@ -75,7 +75,7 @@ class Absence:
             logger.warning("Waiting: %s", why)
         return now - self._since >= GRACE_S and not self._ended_lately()
 
-    def _is_somebody_there(self) -> bool:
+    def _is_raftnode_there(self) -> bool:
         try:
             if self._socket.exists():  # perhaps of a raftnode that was killed: then it comes back
                 return True

@@ -53,7 +53,7 @@ Reason = channel_pb2.Refusal
 
 
 class SocketClient:
-    """See `raftdjango.client.NodeClient`.  Calls from several threads take turns."""
+    """See `raftdjango.client.NodeClient`.  It serves one thread at a time."""
 
     def __init__(
         self, alias: str, *, settings: Settings | None = None, database: Path | None = None
@@ -232,7 +232,7 @@ class SocketClient:
         gone = Absence(self._path, self._lock_path, worth_a_warning=timeout_s > GRACE_S)
         pause = RECONNECT_S_MIN
         doubtful = False
-        why = self._nobody
+        why = self._no_raftnode
         with self._lock:
             while True:
                 sent = False
@@ -254,8 +254,8 @@ class SocketClient:
                     self._disconnect()  # perhaps in the middle of a frame
                     raise
                 left = deadline - time.monotonic()
-                nobody_comes = gone.for_good(why)
-                if left <= 0 or (nobody_comes and not doubtful):
+                is_gone = gone.for_good(why)
+                if left <= 0 or (is_gone and not doubtful):
                     break
                 time.sleep(min(left, pause * (0.5 + random.random())))  # noqa: S311 - jitter
                 pause = min(pause * 2, RECONNECT_S_MAX)
@@ -274,7 +274,7 @@ class SocketClient:
             stream = self._stream = Stream(self._path, deadline)
         except ConnectionLost as lost:
             missing = isinstance(lost.__cause__, FileNotFoundError)  # which the path says already
-            why = self._nobody if missing else f"{self._nobody} ({lost})"
+            why = self._no_raftnode if missing else f"{self._nobody} ({lost})"
             raise ConnectionLost(never_answers(self._path, self._database) or why) from lost
         state = local_state(self._database)
         request = channel_pb2.Request()
@@ -319,7 +319,7 @@ class SocketClient:
         raise ClusterUnavailable(message)
 
     @property
-    def _nobody(self) -> str:
+    def _no_raftnode(self) -> str:
         return f"no raftnode answers at {self._path}; start it with: manage.py raftnode"
 
     def _disconnect(self) -> None:

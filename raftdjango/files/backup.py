@@ -16,7 +16,7 @@ from raftdjango.client.local_database import local_state
 from raftdjango.files.ordinary import damage, make_ordinary
 from raftdjango.node.data_dir import sync_folder
 from raftdjango.node.room import shortage
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,29 +30,29 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
     An earlier file there is replaced once the new one is whole.
     """
     if not database.exists():
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "There is no database yet: %(path)s. Start the raftnode of this machine first: manage.py raftnode."
             )
             % {"path": database}
         )
     if target.is_dir():
-        raise Refused(
+        raise CommandRefused(
             gettext("%(path)s is a folder. Name a file in it.") % {"path": target.absolute()}
         )
     if local_state(target) is not None:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "%(path)s is the database of a node, and a backup would take its place. Choose another name."
             )
             % {"path": target}
         )
     if not target.parent.is_dir():
-        raise Refused(
+        raise CommandRefused(
             gettext("The folder %(path)s does not exist. Make it first.") % {"path": target.parent}
         )
     if why := shortage([target.parent], database.stat().st_size + SPARE_BYTES, 1):
-        raise Refused(
+        raise CommandRefused(
             gettext("There is no room for a backup: %(why)s. Choose another folder.") % {"why": why}
         )
     part = target.with_name(f"{target.name}.part")
@@ -63,7 +63,7 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
             source.execute("BEGIN")
             state = read_state(source)
             if state is None or not state.applied_index:
-                raise Refused(
+                raise CommandRefused(
                     gettext(
                         "%(path)s has no data of a cluster yet. See whether this machine's raftnode is ready: manage.py "
                         "raftctl status."
@@ -75,7 +75,7 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
         part.replace(target)
         sync_folder(target.parent)
     except (sqlite3.Error, OSError) as error:
-        raise Refused(
+        raise CommandRefused(
             gettext("The backup could not be written: %(error)s. %(path)s is as it was.")
             % {"error": error, "path": target}
         ) from error
@@ -88,7 +88,7 @@ def check_source(alias: str, *, timeout_s: float) -> None:
     """Refuse this machine's database if it is known to be wrong."""
     with suppress(cluster_status.Unreachable):  # The database can be read without a raftnode.
         if why := cluster_status.ask(alias, timeout_s=timeout_s).get("differs"):
-            raise Refused(
+            raise CommandRefused(
                 gettext(
                     "Make the backup on another machine, since this one's database may be wrong: %(why)s."
                 )
@@ -105,7 +105,7 @@ def finish(path: Path) -> None:
         copy.execute("PRAGMA foreign_keys = OFF")
         make_ordinary(copy)
         if wrong := damage(copy):
-            raise Refused(
+            raise CommandRefused(
                 gettext(
                     "This machine's database is damaged: %(wrong)s. Make the backup on another machine, and run "
                     "here: manage.py raftctl resync. Then this machine copies another member's database."

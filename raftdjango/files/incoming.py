@@ -20,7 +20,7 @@ from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
 from raftdjango.files.ordinary import damage, make_ordinary, rewrite_triggers
 from raftdjango.node.copies.given import no_room
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 from raftdjango.writeset.virtual_tables import MODULES, shadow_tables, virtual_tables
 
 if TYPE_CHECKING:
@@ -38,11 +38,13 @@ SHOWN_MAX = 50
 def bring(source: Path, path: Path, alias: str, progress: Callable[[int, int], None]) -> None:
     """Copy an ordinary database to `path`, as the members of the cluster can take it.
 
-    Raises `Refused` with everything that stands against it; the source is only read.
+    Raises `CommandRefused` with everything that stands against it; the source is only read.
     """
     _look_at(source)
     if why := no_room(path.parent, database_path(alias), source.stat().st_size):
-        raise Refused(gettext("There is no room to prepare the file: %(why)s.") % {"why": why})
+        raise CommandRefused(
+            gettext("There is no room to prepare the file: %(why)s.") % {"why": why}
+        )
     remove_database(path)
     try:
         uri = f"{source.absolute().as_uri()}?mode=ro"
@@ -55,7 +57,7 @@ def bring(source: Path, path: Path, alias: str, progress: Callable[[int, int], N
             copy.execute("PRAGMA foreign_keys = OFF")
             _adapt(source, copy, alias)
     except sqlite3.Error as error:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "%(path)s cannot be read: %(error)s. See what is the matter: sqlite3 %(path)s 'PRAGMA "
                 "integrity_check'."
@@ -80,12 +82,12 @@ def _look_at(source: Path) -> None:
         with source.open("rb") as file:
             header = file.read(len(HEADER))
     except OSError as error:
-        raise Refused(
+        raise CommandRefused(
             gettext("%(path)s cannot be read: %(error)s.")
             % {"path": source, "error": error.strerror}
         ) from error
     if header != HEADER:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "%(path)s is no SQLite database, or it is encrypted. Name a file that manage.py raftctl backup has "
                 "written, or the database file of a Django project."
@@ -96,7 +98,7 @@ def _look_at(source: Path) -> None:
 
 def _adapt(source: Path, copy: sqlite3.Connection, alias: str) -> None:
     if wrong := damage(copy):
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "%(path)s is damaged: %(wrong)s. Take another backup, or save what can be read: sqlite3 "
                 "%(path)s .recover."
@@ -111,7 +113,7 @@ def _adapt(source: Path, copy: sqlite3.Connection, alias: str) -> None:
         shown = [f"  * {reason}" for reason in reasons[:SHOWN_MAX]]
         if len(reasons) > SHOWN_MAX:
             shown.append(gettext("  ... and %(count)d more") % {"count": len(reasons) - SHOWN_MAX})
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "%(path)s holds what cannot be replicated. Nothing was changed. Correct this in the file, or in a "
                 "copy of it, and run the command again:\n%(reasons)s"

@@ -37,7 +37,7 @@ from raftdjango.node.data_dir import (
 )
 from raftdjango.node.database import read_members
 from raftdjango.node.errors import StartRefused
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 from raftdjango.writeset import member_name
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ def look(alias: str) -> Found:
     if log.exists():
         with closing(_open_log(log)) as store:
             if state.applied_index < store.first_index - 1:
-                raise Refused(
+                raise CommandRefused(
                     gettext(
                         "The database %(path)s ends at entry %(applied)d, and the log begins at entry %(first)d: the "
                         "entries between them are gone. Run this command on another machine, or put a newer copy of "
@@ -114,7 +114,7 @@ def check_others(found: Sequence[Found]) -> None:
                 session.get(f"{address}/raft/v1/health/live", timeout=ANSWER_S)
             except requests.RequestException:
                 continue
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "Node %(name)s answers at %(address)s, so it is not gone. If a majority can be started again, do that. "
                 "If not, stop the raftnode of %(name)s for good; it can join later, with an empty DATA_DIR."
@@ -130,7 +130,7 @@ def stopped_node() -> Iterator[None]:
     try:
         lock.acquire()
     except StartRefused as refusal:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "Nothing was changed, since the raftnode of this machine is running (or another raftctl recover "
                 "is). Look whether the cluster has a leader: manage.py raftctl status. If it has one, there is "
@@ -151,7 +151,7 @@ def recover(found: Found) -> Path | None:
         _apply_rest(settings.group_dir(group), found.database)
         return _begin_anew(settings, group, found.database)
     except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "%(path)s could not be recovered: %(error)s. Nothing is lost; mend that and run the command again."
             )
@@ -167,11 +167,11 @@ def _read(database: Path, node_id: str) -> tuple[AppliedState, dict[str, str]]:
                 state = read_state(connection)
                 rows = read_members(connection) if state is not None else ()
     except (sqlite3.Error, EnvironmentFault) as error:
-        raise Refused(
+        raise CommandRefused(
             gettext("%(path)s cannot be read: %(error)s.") % {"path": database, "error": error}
         ) from error
     if state is None or not state.cluster_id:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "%(path)s is no database of a cluster. To begin a cluster with an ordinary file: manage.py raftctl "
                 "adopt FILE."
@@ -189,7 +189,7 @@ def _open_log(folder: Path) -> WriteAheadLog:
     try:
         return WriteAheadLog.open(folder)
     except (StorageError, OSError) as error:
-        raise Refused(
+        raise CommandRefused(
             gettext("The log in %(path)s cannot be used: %(error)s")
             % {"path": folder, "error": error}
         ) from error

@@ -25,7 +25,7 @@ from raftdjango.files.incoming import PIECE_BYTES, bring, seal
 from raftdjango.node.copies.given import keep
 from raftdjango.node.copies.lines import Lines
 from raftdjango.node.peers.peer_pb2 import CopyPart
-from raftdjango.steering import Refused, settled
+from raftdjango.steering import CommandRefused, settled
 from raftdjango.writeset import RESTORE_LEVEL, Command, Restore, encode_command
 
 if TYPE_CHECKING:
@@ -58,10 +58,10 @@ class Incoming:
         """As the cluster will have it: for a preview."""
 
     def prepare(self, source: Path, progress: Progress) -> None:
-        """Copy the file and make it replicable; raises `Refused` with all that stands against it."""
+        """Copy the file and make it replicable; raises `CommandRefused` with all that stands against it."""
         settled(self._alias, timeout_s=self._timeout_s, level=RESTORE_LEVEL)
         if source.exists() and source.samefile(database_path(self._alias)):
-            raise Refused(
+            raise CommandRefused(
                 gettext(
                     "%(path)s is this machine's database of the cluster already. Name another file."
                 )
@@ -85,7 +85,7 @@ class Incoming:
         voters = sum(member.voter for member in members)
         told = [f"{name}: {why}" for name, why in troubles.items()]
         if 2 * (voters - lacking) <= voters:
-            raise Refused(
+            raise CommandRefused(
                 gettext(
                     "Nothing was changed, since too few members have received the file. Mend this, and run the "
                     "command again:\n%(troubles)s"
@@ -104,7 +104,7 @@ class Incoming:
         try:
             outcome = client.propose(proposal_id, command, timeout_s=APPLY_S)
         except CommitUncertain as uncertain:
-            raise Refused(
+            raise CommandRefused(
                 gettext(
                     "It is not known yet whether the file replaces the database: %(error)s See whether this machine "
                     "still applies it: manage.py raftctl status."
@@ -128,7 +128,7 @@ def incoming(alias: str, *, timeout_s: float) -> Iterator[Incoming]:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            raise Refused(
+            raise CommandRefused(
                 gettext(
                     "Another raftctl restore or adopt runs on this machine. Wait for it to end."
                 )

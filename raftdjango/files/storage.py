@@ -13,7 +13,7 @@ from django.core.files import File
 from django.core.files.storage import InvalidStorageError, storages
 from django.utils.translation import gettext
 
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -43,7 +43,7 @@ def find_storage(alias: str) -> Storage:
     """The storage of that alias, if a backup may be there."""
     usable = ", ".join(sorted(set(settings.STORAGES) - set(SERVED))) or gettext("none yet")
     if alias in SERVED:
-        raise Refused(
+        raise CommandRefused(
             gettext(
                 "The storage %(alias)s holds what visitors of the site can see, and a backup has passwords and "
                 "sessions. Give backups an alias of their own in STORAGES. There are: %(usable)s."
@@ -53,7 +53,7 @@ def find_storage(alias: str) -> Storage:
     try:
         return storages[alias]
     except InvalidStorageError as error:
-        raise Refused(
+        raise CommandRefused(
             gettext("%(error)s Aliases in STORAGES for backups: %(usable)s.")
             % {"error": f"{error}".rstrip(".") + ".", "usable": usable}
         ) from error
@@ -64,7 +64,7 @@ def check_free(storage: Storage, name: str) -> None:
     with _explained(name):
         if not storage.exists(name):
             return
-    raise Refused(
+    raise CommandRefused(
         gettext("%(name)s is there already. Choose another name, or delete it first.")
         % {"name": name}
     )
@@ -86,7 +86,7 @@ def put(
         with _explained(name):
             found = _read(storage, name, None, path.stat().st_size, checking)
         if found != written:
-            raise Refused(
+            raise CommandRefused(
                 gettext("%(name)s was damaged on its way, and is deleted. Run the command again.")
                 % {"name": name}
             )
@@ -130,10 +130,10 @@ def _explained(name: str) -> Iterator[None]:
     """Each storage has errors of its own."""
     try:
         yield
-    except Refused:
+    except CommandRefused:
         raise
     except Exception as error:
-        raise Refused(
+        raise CommandRefused(
             gettext("The storage failed with %(name)s: %(error)s. Nothing was changed.")
             % {"name": name, "error": f"{error}".rstrip(".") or type(error).__name__}
         ) from error

@@ -16,7 +16,7 @@ from raftdjango.files.at_once import at_once
 from raftdjango.node.copies.comparing import ask_digests, odd_tables
 from raftdjango.node.copies.lines import Lines
 from raftdjango.node.peers.peer_pb2 import CopyPart
-from raftdjango.steering import Refused, settled
+from raftdjango.steering import CommandRefused, settled
 from raftdjango.writeset import RESTORE_LEVEL, Compare
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def begin_resync(alias: str, *, timeout_s: float) -> None:
         with closing(Lines(settings, group_of(alias)).to(settings.node_id, [])) as line:
             line.ask(CopyPart(resync=True))
     except OSError as error:
-        raise Refused(
+        raise CommandRefused(
             gettext("This machine's raftnode cannot copy another member's database: %(error)s.")
             % {"error": error}
         ) from error
@@ -97,7 +97,7 @@ def resync(alias: str, *, timeout_s: float, patience_s: float) -> int:
         if status["ready"]:
             return int(status["applied_index"])
         reason = status["not_ready_reason"]
-    raise Refused(
+    raise CommandRefused(
         gettext(
             "This machine is still copying the database: %(reason)s. See how it goes on: manage.py raftctl "
             "status."

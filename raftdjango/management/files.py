@@ -21,7 +21,7 @@ from raftdjango.files.storage import check_free, fetched, find_storage, put
 from raftdjango.files.verify import resync, verify
 from raftdjango.management.progress import Progress
 from raftdjango.management.tables import table
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, _SubParsersAction
@@ -106,7 +106,7 @@ class FileVerbs:
         if target is not None:
             check_free(target, file)
         elif not is_here and sys.stdout.isatty():
-            raise Refused(
+            raise CommandRefused(
                 "This would write the database to your terminal. Name a file, or add > FILE."
             )
         # SQLite can write to nothing but a file.  TMPDIR says where there is room.
@@ -197,13 +197,13 @@ class FileVerbs:
                 said = f"differs in {', '.join(odd)}" if odd else trouble or "as the others"
                 self.stdout.write(f"  {node}: {said}")
         if wrong := [each.node for each in found if each.odd]:
-            raise Refused(
+            raise CommandRefused(
                 f"The databases differ, most likely because another program than Django has written to that of "
                 f"{' or '.join(wrong)}. To have such a machine copy another member's database, run there: manage.py "
                 "raftctl resync."
             )
         if any(each.trouble for each in found):
-            raise Refused(
+            raise CommandRefused(
                 "Not all members could be compared. See which raftnodes have to be started: manage.py raftctl "
                 "status."
             )
@@ -264,14 +264,16 @@ class FileVerbs:
         if yes:
             return
         if not sys.stdin.isatty():
-            raise Refused("Nothing was changed. This command cannot ask here: add --yes to go on.")
+            raise CommandRefused(
+                "Nothing was changed. This command cannot ask here: add --yes to go on."
+            )
         try:
             answer = input(f"{question} [y/N] ")
         except (EOFError, KeyboardInterrupt):
             answer = ""
             self.stdout.write("")  # The next line is not the question's.
         if answer.strip().lower() not in {"y", "yes"}:
-            raise Refused("Nothing was changed.")
+            raise CommandRefused("Nothing was changed.")
 
 
 def _preview(found: list[TableChange]) -> str:

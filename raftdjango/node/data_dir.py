@@ -59,9 +59,9 @@ class DataDirLock:
             os.close(descriptor)
             if error.errno not in (errno.EAGAIN, errno.EACCES):
                 raise
-            who = f" (process {holder})" if holder else ""
+            process = f" (process {holder})" if holder else ""
             raise StartRefused(
-                f"Another raftnode{who} runs on this data directory: {self._path.parent}. "
+                f"Another raftnode{process} runs on this data directory: {self._path.parent}. "
                 "Stop it first, or give this one a DATA_DIR of its own."
             ) from None
         os.ftruncate(descriptor, 0)

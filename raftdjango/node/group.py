@@ -46,7 +46,7 @@ from raftdjango.node.room import is_full, shortage
 from raftdjango.node.status import group_status, lock_holder, not_ready_reason
 from raftdjango.node.writes.claims import Claims
 from raftdjango.node.writes.forwards import Forwards
-from raftdjango.node.writes.intake import Intake, Placement, Refused
+from raftdjango.node.writes.intake import Intake, NotAppended, Placement
 from raftdjango.node.writes.leases import Leases
 from raftdjango.node.writes.proposals import SWEEP_S, Proposals, Reason, Refusal
 from raftdjango.writeset import LEVEL, member_name
@@ -314,9 +314,9 @@ class Group:
     def append(self, proposal_id: bytes, command: bytes) -> Placement:
         """Append as the leader."""
         if self.consensus.stopped:  # The core still takes itself for the leader.
-            return Refused.NOT_LEADER
+            return NotAppended.NOT_LEADER
         placement = self._intake.append(proposal_id, command)
-        if not isinstance(placement, Refused):
+        if not isinstance(placement, NotAppended):
             self.consensus.touch()
             self.claims.keeper.appended(proposal_id, placement[0], command)
         return placement

@@ -1,4 +1,4 @@
-"""Who belongs to the consensus.  The leader brings it to what the table of members wants.
+"""The members of the consensus.  The leader brings them to what the table of members wants.
 
 Machines and people change that table by entries like any other (`ChangeMember`).  About once a second
 the leader compares it with the members of the consensus and makes the next change: a new machine gets the
@@ -116,7 +116,7 @@ class Membership:
     def tell_address(self) -> None:
         """Tell the others where this node is called now, if they do not know.
 
-        All of them, since one that moved may not hear who leads: it can call, and is not called.
+        All of them, since one that moved may not hear of the leader: it can call, and is not called.
         """
         me = self._forming.rows.get(self._group.node_id)
         if me is not None and me.url != self._url and self._group.level >= MEMBERS_LEVEL:

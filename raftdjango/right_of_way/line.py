@@ -20,7 +20,7 @@ ABSENT_NS = 100_000_000
 GONE_NS = 10_000_000_000
 """After so long its ticket is thrown away: it is dead, most likely, or of before a reboot."""
 PLACE_S = 0.002
-"""What one turn is taken to last until the line has moved."""
+"""How long one worker is taken to keep the lock, until the line has moved."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.000_5, 0.03
 
 
@@ -75,8 +75,8 @@ class Wait:
         if self._begun is None:
             self._begun = ahead, now
         moved = self._begun[0] - ahead
-        turn_s = (now - self._begun[1]) / moved / 1e9 if moved > 0 else PLACE_S
-        return min(max(turn_s * ahead / 2, PAUSE_S_MIN), PAUSE_S_MAX)
+        place_s = (now - self._begun[1]) / moved / 1e9 if moved > 0 else PLACE_S
+        return min(max(place_s * ahead / 2, PAUSE_S_MIN), PAUSE_S_MAX)
 
     def end(self) -> None:
         """Out of line."""

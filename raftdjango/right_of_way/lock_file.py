@@ -1,6 +1,6 @@
 """The order at the local database's write lock: the applier goes first, always.
 
-SQLite has one writer per file.  A worker's transaction holds the write lock while it speculates, and
+SQLite has one writer per file.  A worker's transaction holds the write lock while it runs, and
 the applier of the same machine needs it to go on.  They meet in a small memory-mapped file in the
 group's folder:
 
@@ -109,7 +109,7 @@ class RightOfWay:
         self.keeping = Keeping(self._words[keeping_bytes // WORD : contended_bytes // WORD])
         self.contended = Contended(self._words[contended_bytes // WORD : size // WORD])
         self._forget_process()
-        _everybody.add(self)
+        _instances.add(self)
 
     def _allocate(self, size: int) -> None:
         """Give the file its room on the disk: a write to a hole of a mapped file kills the process with
@@ -399,12 +399,12 @@ class RightOfWay:
         return False
 
 
-_everybody: weakref.WeakSet[RightOfWay] = weakref.WeakSet()
+_instances: weakref.WeakSet[RightOfWay] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
     RightOfWay._opening = threading.Lock()
-    for here in list(_everybody):
+    for here in list(_instances):
         here._forget_process()
 
 

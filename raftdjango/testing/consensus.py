@@ -167,7 +167,7 @@ class Consensus:
             self._pass_over_leases(command)
             index = self.applier.state.applied_index + 1
             if captured_at is not None and captured_at + 1 != index:
-                # Others wrote in between: the tables cannot be as the speculation left them.
+                # Others wrote in between: the tables cannot be as the local transaction left them.
                 command = _without_digest(command)
             entry = LogEntry(index, 1, self.time_ms(), command)
             (applied,) = self.applier.apply_batch([entry])

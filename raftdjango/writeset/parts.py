@@ -196,7 +196,7 @@ class WriteSet:
     foreign_keys_off: bool = False
     """As Django's schema editor has it."""
     expected_digest: bytes = b""
-    """Verify mode of the tests: digest of all touched tables after the speculative run."""
+    """Verify mode of the tests: digest of all touched tables in the local transaction."""
     reads: Reads | None = None
     """None: the transaction is not serializable; rows that it changed are checked all the same."""
     fence: bytes = b""

@@ -15,7 +15,7 @@ from raftdjango.node.http.wire import Answer, exchange
 from raftdjango.node.peers import links, stream
 from raftdjango.node.peers.batches import cut, encode_batch
 from raftdjango.node.peers.calls import PROTOCOL
-from raftdjango.node.peers.peer_pb2 import Batch, Fragment, Standing
+from raftdjango.node.peers.peer_pb2 import Batch, Fragment, NodeIdentity
 from raftdjango.node.peers.port import Forward
 from raftdjango.node.peers.signing import frame_keys
 from raftdjango.node.peers.stream import HEAD, _mac
@@ -154,8 +154,8 @@ def too_long(peer: Peer) -> bytes:
 def of_another_cluster(peer: Peer) -> bytes:
     peer.node.forming.has_formed(b"X" * 16, dict(peer.node.forming.nodes))
     forming = peer.caller.identity.forming
-    standing = Standing(cluster=b"Y" * 16, forming=forming)
-    return peer.frame(encode_batch([HEARTBEAT]) + Batch(standing=standing).SerializeToString())
+    told = NodeIdentity(cluster=b"Y" * 16, forming=forming)
+    return peer.frame(encode_batch([HEARTBEAT]) + Batch(identity=told).SerializeToString())
 
 
 @pytest.mark.parametrize(

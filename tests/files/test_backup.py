@@ -12,7 +12,7 @@ from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, _Trigger, as_declared
 from raftdjango.files import backup
 from raftdjango.files.backup import back_up
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 from tests.files.databases import cluster_database, rows, stock_database
 
 SQL = "CREATE TRIGGER noted AFTER UPDATE ON shop_item{} BEGIN INSERT INTO shop_code VALUES (new.name, 1); END"
@@ -68,10 +68,10 @@ def test_it_never_takes_the_place_of_a_nodes_database(database: Path, tmp_path: 
     other = cluster_database(tmp_path / "other.sqlite3")
     for target in (database, other):
         before = target.read_bytes()
-        with pytest.raises(Refused, match="is the database of a node"):
+        with pytest.raises(CommandRefused, match="is the database of a node"):
             back_up(database, target, quiet)
         assert target.read_bytes() == before
-    with pytest.raises(Refused, match="is a folder"):
+    with pytest.raises(CommandRefused, match="is a folder"):
         back_up(database, tmp_path, quiet)
 
 
@@ -99,18 +99,18 @@ def test_an_earlier_backup_stays_until_the_new_one_is_whole(
     copy = stock_database(tmp_path / "copy.sqlite3")
     before = copy.read_bytes()
     monkeypatch.setattr(backup, "damage", lambda connection: "page 3 is never used")
-    with pytest.raises(Refused, match=r"damaged: page 3.*raftctl resync"):
+    with pytest.raises(CommandRefused, match=r"damaged: page 3.*raftctl resync"):
         back_up(database, copy, quiet)
     assert copy.read_bytes() == before
     assert sorted(path.name for path in tmp_path.glob("copy*")) == ["copy.sqlite3"]
 
 
 def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
-    with pytest.raises(Refused, match="Make it first"):
+    with pytest.raises(CommandRefused, match="Make it first"):
         back_up(database, tmp_path / "nowhere" / "copy", quiet)
-    with pytest.raises(Refused, match=r"manage\.py raftnode"):
+    with pytest.raises(CommandRefused, match=r"manage\.py raftnode"):
         back_up(tmp_path / "none", tmp_path / "copy", quiet)
-    with pytest.raises(Refused, match="no data of a cluster yet"):
+    with pytest.raises(CommandRefused, match="no data of a cluster yet"):
         back_up(stock_database(tmp_path / "stock"), tmp_path / "copy", quiet)
 
 
@@ -118,5 +118,5 @@ def test_no_room_is_told_before(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup, "shortage", lambda *asked: "9 MiB are free in /backup")
-    with pytest.raises(Refused, match=r"9 MiB are free.*another folder"):
+    with pytest.raises(CommandRefused, match=r"9 MiB are free.*another folder"):
         back_up(database, tmp_path / "copy", quiet)

@@ -13,7 +13,7 @@ from django.db import connections
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.files.incoming import bring, seal
 from raftdjango.files.preview import TableChange, changes
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 from tests.files.databases import cluster_database, rows, stock_database
 
 
@@ -40,7 +40,7 @@ def quiet(done: int, total: int) -> None:
 
 
 def refusal(source: Path) -> str:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(CommandRefused) as refused:
         bring(source, source.with_name("new"), "default", quiet)
     return str(refused.value)
 

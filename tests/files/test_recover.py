@@ -12,7 +12,7 @@ import pytest
 from raftdjango.files import recover as recovering
 from raftdjango.files.recover import look, recover, stopped_node
 from raftdjango.node.errors import StartRefused
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 from tests.node.nodes import GROUP, Cluster, make_table
 from tests.node.test_compaction import Notes
 
@@ -70,7 +70,7 @@ def test_ended_in_the_middle_it_is_finished_by_the_next_run(
             patch.setattr(Path, "rename", rename)
         else:
             patch.setattr(recovering, "sync_folder", end)
-        with pytest.raises(Refused, match="ended here"):
+        with pytest.raises(CommandRefused, match="ended here"):
             run()
     if step in {1, 2}:
         with pytest.raises(StartRefused):
@@ -83,7 +83,7 @@ def test_what_the_log_alone_holds_comes_too(cluster: Cluster, tmp_path: Path) ->
     """A database that a power cut has set back, and entries that no majority had confirmed."""
     for path in cluster.folder.glob("n1.db*"):
         path.unlink()
-    with pytest.raises(Refused, match="no database of a cluster"):
+    with pytest.raises(CommandRefused, match="no database of a cluster"):
         look(GROUP)
     shutil.copy(cluster.database("n2"), cluster.database("n1"))
     found = look(GROUP)

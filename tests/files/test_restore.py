@@ -12,7 +12,7 @@ import pytest
 
 from raftdjango.files import restore
 from raftdjango.files.restore import Incoming
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 
 MEMBERS = [
     {"id": name, "address": "", "voter": name != "watcher", "wanted": "voter"}
@@ -56,7 +56,7 @@ def test_a_majority_of_the_voters_has_it_first(
         (kept,) = incoming.path.parent.glob("*.sqlite3")
         assert kept.name == f"{digest.hex()}.{1000 + restore.KEPT_MS}.sqlite3"
     else:
-        with pytest.raises(Refused, match=r"Nothing was changed.*\n.*n2: does not answer"):
+        with pytest.raises(CommandRefused, match=r"Nothing was changed.*\n.*n2: does not answer"):
             incoming.send(quiet, quiet)
         assert incoming.path.exists()
 

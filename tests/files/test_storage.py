@@ -9,7 +9,7 @@ import pytest
 from django.core.files.storage import FileSystemStorage
 
 from raftdjango.files.storage import check_free, fetched, find_storage, put
-from raftdjango.steering import Refused
+from raftdjango.steering import CommandRefused
 
 CONTENT = bytes(range(256)) * 10_000
 
@@ -50,12 +50,12 @@ def test_there_and_back(folder: Path) -> None:
     with fetched(storage, "weekly/a", quiet) as path:
         assert path.read_bytes() == CONTENT
     assert not path.exists()
-    with pytest.raises(Refused, match="there already"):
+    with pytest.raises(CommandRefused, match="there already"):
         check_free(storage, "weekly/a")
 
 
 def test_what_was_damaged_does_not_stay(folder: Path) -> None:
-    with pytest.raises(Refused, match="damaged on its way"):
+    with pytest.raises(CommandRefused, match="damaged on its way"):
         put(find_storage("damaging"), "a", folder / "file", quiet, quiet)
     assert not list((folder / "there").iterdir())
 
@@ -65,14 +65,14 @@ def test_what_was_damaged_does_not_stay(folder: Path) -> None:
     [("default", "visitors.*backups, damaging"), ("none", "backups, damaging")],
 )
 def test_other_storages(alias: str, told: str) -> None:
-    with pytest.raises(Refused, match=told):
+    with pytest.raises(CommandRefused, match=told):
         find_storage(alias)
 
 
 @pytest.mark.parametrize("name", ["../a", "none"])
 def test_errors_of_a_storage(name: str) -> None:
     with (
-        pytest.raises(Refused, match="storage failed"),
+        pytest.raises(CommandRefused, match="storage failed"),
         fetched(find_storage("backups"), name, quiet),
     ):
         pass

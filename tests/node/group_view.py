@@ -8,7 +8,7 @@ from typing import Any
 
 from raftdjango.applier import Applied
 from raftdjango.node.consensus.applier_runner import AppliedBatch
-from raftdjango.node.writes.intake import Placement, Refused
+from raftdjango.node.writes.intake import NotAppended, Placement
 from raftdjango.node.writes.proposals import Proposals
 from raftdjango.writeset import Verdict, VerdictKind
 
@@ -24,7 +24,7 @@ class GroupView:
         self.time = 100.0
         self.appended: list[bytes] = []
         self.forwarded: list[tuple[str, bytes]] = []
-        self.refusal: Refused | None = None
+        self.refusal: NotAppended | None = None
         self.last_index = 0
         self.ends: dict[bytes, Any] = {}
         """What each proposal came to."""

@@ -14,7 +14,7 @@ from raftdjango.node.writes import claim_keeper, claims
 from raftdjango.node.writes import forwards as forwards_module
 from raftdjango.node.writes.claims import Claims
 from raftdjango.node.writes.forwards import Forwards
-from raftdjango.node.writes.intake import Placement, Refused
+from raftdjango.node.writes.intake import NotAppended, Placement
 from raftdjango.writeset import (
     Barrier,
     BlindDelete,
@@ -119,9 +119,9 @@ class Node:
 
     def append(self, proposal_id: bytes, command: bytes) -> Placement:
         if self.role is not Role.LEADER:
-            return Refused.NOT_LEADER
+            return NotAppended.NOT_LEADER
         if self.claims.keeper.holds_back(proposal_id, command):
-            return Refused.HELD
+            return NotAppended.HELD
         self.appended.append(proposal_id)
         self.core.last_index += 1
         self.claims.keeper.appended(proposal_id, self.core.last_index, b"")
@@ -188,7 +188,7 @@ def test_meanwhile_other_nodes_writes_are_held_back_and_then_go_on_in_their_orde
     follower.take(b"t")
     other.forward(b"one")
     other.forward(b"two")
-    assert leader.append(b"own", WRITE) is Refused.HELD
+    assert leader.append(b"own", WRITE) is NotAppended.HELD
     assert leader.appended == []
     assert other.answers == []
     follower.forward(b"t")
@@ -364,9 +364,9 @@ def test_what_blocks_have_outlives_the_leader_that_granted_it(world: World, node
     lead(world, "n3")
     world.pass_time(2 * claim_keeper.GATHER_S)
     assert (new.claims.keeper.rows, new.told) == (3, {}), "not even its own workers come first"
-    assert new.append(b"write", WRITE) is Refused.HELD
+    assert new.append(b"write", WRITE) is NotAppended.HELD
     follower.end(b"first")
-    assert new.append(b"write", WRITE) is not Refused.HELD
+    assert new.append(b"write", WRITE) is not NotAppended.HELD
     old.end(b"second")
     new.apply(1)
     assert new.told == {b"third": True}

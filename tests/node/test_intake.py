@@ -6,7 +6,7 @@ import pytest
 
 from raftcore import NotLeader, ProposalRefused
 from raftdjango.node.writes import intake as module
-from raftdjango.node.writes.intake import Intake, Refused
+from raftdjango.node.writes.intake import Intake, NotAppended
 
 
 class Core:
@@ -67,9 +67,9 @@ def test_remembered_ids_are_bounded(core, monkeypatch):
 @pytest.mark.parametrize(
     ("error", "refused"),
     [
-        (NotLeader("n2"), Refused.NOT_LEADER),
-        (ProposalRefused("busy"), Refused.BUSY),
-        (ProposalRefused("transferring"), Refused.TRANSFERRING),
+        (NotLeader("n2"), NotAppended.NOT_LEADER),
+        (ProposalRefused("busy"), NotAppended.BUSY),
+        (ProposalRefused("transferring"), NotAppended.TRANSFERRING),
     ],
 )
 def test_the_cores_refusals_are_named(core, error, refused):
@@ -78,9 +78,9 @@ def test_the_cores_refusals_are_named(core, error, refused):
 
 
 def test_full_queues_are_busy(core):
-    assert intake_of(core, overloaded=True).append(b"a", b"1") is Refused.BUSY
+    assert intake_of(core, overloaded=True).append(b"a", b"1") is NotAppended.BUSY
 
 
 def test_a_command_beyond_the_bound_is_too_large(core):
-    assert intake_of(core).append(b"a", b"x" * 101) is Refused.TOO_LARGE
+    assert intake_of(core).append(b"a", b"x" * 101) is NotAppended.TOO_LARGE
     assert intake_of(core).append(b"a", b"x" * 100) == (1, 1)

@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.applier import Applied
 from raftdjango.node.writes import proposals as module
-from raftdjango.node.writes.intake import Refused
+from raftdjango.node.writes.intake import NotAppended
 from raftdjango.node.writes.proposals import Reason, Refusal
 from tests.node.group_view import GroupView
 
@@ -103,7 +103,7 @@ def test_a_refusal_does_not_take_the_doubt_away(view):
 
 
 def test_a_busy_leader_is_asked_again(view):
-    view.refusal = Refused.BUSY
+    view.refusal = NotAppended.BUSY
     view.lead("me", 1)
     view.submit(b"a")
     assert view.appended == []
@@ -113,7 +113,7 @@ def test_a_busy_leader_is_asked_again(view):
 
 
 def test_a_leader_that_stays_busy_was_never_given_it(view):
-    view.refusal = Refused.BUSY
+    view.refusal = NotAppended.BUSY
     view.lead("me", 1)
     view.submit(b"a", timeout_s=2)
     view.pass_time(2.1)
@@ -171,7 +171,7 @@ def test_too_large_is_final(view):
 
 
 def test_too_large_here_is_final(view):
-    view.refusal = Refused.TOO_LARGE
+    view.refusal = NotAppended.TOO_LARGE
     view.lead("me", 1)
     view.submit(b"a")
     assert view.ends[b"a"].reason is Reason.TOO_LARGE
@@ -183,7 +183,7 @@ def test_too_large_for_the_next_leader_is_uncertain(view, before, leader):
     """With a limit of its own: the one before may have appended it, and spread it."""
     view.lead(before, 1)
     view.submit(b"a")
-    view.refusal = Refused.TOO_LARGE
+    view.refusal = NotAppended.TOO_LARGE
     view.lead(leader, 2)
     view.pass_time(3)
     if leader != "me":
@@ -347,7 +347,7 @@ def test_placing_one_may_place_and_settle_others(view, monkeypatch):
 
     def ending_a_turn(proposal_id, command):
         if proposal_id == b"large":
-            return Refused.TOO_LARGE
+            return NotAppended.TOO_LARGE
         placed = append(proposal_id, command)
         if view.appended == [b"holder"]:
             view.proposals.place_unsent()

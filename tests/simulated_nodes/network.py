@@ -12,7 +12,7 @@ import requests
 from raftdjango.api.views import JOIN_S
 from raftdjango.node.forming.decisions import PeerRefused
 from raftdjango.node.peers.batches import decode_batch, encode_batch, nodes_of
-from raftdjango.node.peers.calls import UNREACHABLE, Refused, Reply
+from raftdjango.node.peers.calls import UNREACHABLE, CallRefused, Reply
 from raftdjango.node.peers.peer_pb2 import Batch, Join
 from raftdjango.node.versions import versions
 from raftdjango.node.writes.proposals import Refusal
@@ -99,7 +99,7 @@ class SimulatedLink:
         if not self._runs:
             return
         self.peer.is_up("stream")
-        if isinstance(answer, Refused):
+        if isinstance(answer, CallRefused):
             self.owner.refused(answer.sender, answer)
         else:
             with contextlib.suppress(PeerRefused):
@@ -155,7 +155,7 @@ class Request:
             transport.admit(self._identity, nodes_of(content))
             transport.take(self._identity, decode_batch(content))
         except PeerRefused as error:
-            answer = Refused(error.code, error.detail, answer, served.applied_index)
+            answer = CallRefused(error.code, error.detail, answer, served.applied_index)
         if not self._network.loses(receiver.name, self._sender.name):
             self._sender.after(self._network.delay_s(), self._link.on_answer, answer)
 
@@ -197,8 +197,8 @@ class BlockingCalls:
             raise requests.ConnectionError
         sleep(network.delay_s())
         batch, sender = answers[0], group.transport.identity
-        if isinstance(batch, Refused):
-            raise Refused(batch.code, batch.detail, sender, group.applied_index)
+        if isinstance(batch, CallRefused):
+            raise CallRefused(batch.code, batch.detail, sender, group.applied_index)
         return Reply(
             sender,
             [],
@@ -211,7 +211,7 @@ def _give_copy(group, sender, batch, answer) -> None:
     try:
         group.transport.forming.admit(sender)
     except PeerRefused as error:
-        answer(Refused(error.code, error.detail))
+        answer(CallRefused(error.code, error.detail))
     else:
         answer(Batch(copy=group.copies.part(batch.copy)))
 
@@ -219,7 +219,7 @@ def _give_copy(group, sender, batch, answer) -> None:
 def _let_in(group, sender, batch, answer) -> None:
     def ended(end) -> None:
         if isinstance(end, Refusal):
-            answer(Refused("not_let_in", end.message))
+            answer(CallRefused("not_let_in", end.message))
         else:
             answer(Batch(join=Join(index=end.index, versions=versions())))
 

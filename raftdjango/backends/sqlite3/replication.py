@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.base import DatabaseWrapper
     from raftdjango.backends.sqlite3.statements.blind import InsertShape, Quoted
     from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
-    from raftdjango.backends.sqlite3.transactions.write_lock import Turns
+    from raftdjango.backends.sqlite3.transactions.write_lock import LockOrder
     from raftdjango.client import NodeClient, Outcome
     from raftdjango.writeset import Row, Table, WriteSet
 
@@ -120,7 +120,7 @@ class Replication:
         self._client = self.turn = None
         self.claims.use()
 
-    def _right_of_way(self) -> Turns | None:
+    def _right_of_way(self) -> LockOrder | None:
         """The group's file, where the node has made one."""
         if hasattr(self.client, "right_of_way"):  # in tests
             return self.client.right_of_way  # type: ignore[no-any-return]

@@ -1,4 +1,4 @@
-"""`manage.py raftctl`: what the cluster is doing, and who belongs to it.
+"""`manage.py raftctl`: shows the cluster's state and changes its members.
 
 Exit codes: 0 done, 1 refused or failed, 2 wrong usage or no answer.  Every refusal names the
 next command to try.  Each verb is a method `handle_<verb>` with a parser of its own.
@@ -110,7 +110,7 @@ class Command(FileVerbs, BaseCommand):
                 getattr(self, f"handle_{verb}")(alias, database=database, **options)
         except cluster_status.Unreachable as error:
             raise CommandError(str(error), returncode=UNREACHABLE) from None
-        except (steering.Refused, ReplicationError) as error:
+        except (steering.CommandRefused, ReplicationError) as error:
             raise CommandError(str(error), returncode=REFUSED) from None
         except KeyboardInterrupt:
             raise CommandError(INTERRUPTED.get(verb, GOES_ON), returncode=REFUSED) from None
@@ -167,8 +167,8 @@ class Command(FileVerbs, BaseCommand):
         if reason:
             lines.append(self.style.ERROR(f"{status.get('node')} is not ready: {reason}"))
         lines += [self._members(status, timeout_s)]
-        if hearsay := cluster_status.hearsay(status):
-            lines += ["", hearsay]
+        if reported_by := cluster_status.reported_by(status):
+            lines += ["", reported_by]
         return "\n".join(lines)
 
     def _members(self, status: Mapping[str, Any], timeout_s: float) -> str:
@@ -221,13 +221,6 @@ def _replicated(database: str | None) -> str:
             returncode=UNREACHABLE,
         )
     return database
-
-
-def _hearsay(leader: Any, told: str) -> str:
-    """That a follower knows of the others only what the leader says."""
-    if told:
-        return f"Only the leader hears from every node: what {leader} said {told}."
-    return f"Only the leader hears from every node, and {leader} has not said anything yet."
 
 
 def _dumps(status: Mapping[str, Any]) -> str:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftdjango.applier.winners import Winners
     from raftdjango.node.channel.frames import Taken
     from raftdjango.node.channel.server import Connection
-    from raftdjango.node.consensus.reads import Reads
+    from raftdjango.node.consensus.reads import FreshReads
     from raftdjango.node.writes.claims import Claims
     from raftdjango.node.writes.leases import Leases
     from raftdjango.node.writes.proposals import Proposals
@@ -46,7 +46,7 @@ class Served(Protocol):
     winners: Winners
 
     @property
-    def reads(self) -> Reads: ...
+    def reads(self) -> FreshReads: ...
 
     @property
     def cluster_id(self) -> bytes: ...

@@ -101,7 +101,7 @@ class ApplierRunner:
         self._waiting: list[Entry] = []
         """Put, and not handed to a thread yet; the loop's own."""
         self._scheduled = False
-        self._turns = THREAD_IN_A_ROW
+        self._batches = THREAD_IN_A_ROW
         self._pace = Pace(APPLY_HERE_S)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
         self._rest: deque[Entry] = deque()
@@ -180,9 +180,9 @@ class ApplierRunner:
         self._scheduled = False
         if self._ended or not self._waiting:
             return
-        turn, self._turns = self._turns % APPLY_HERE_IN_A_ROW, self._turns + 1
+        number, self._batches = self._batches % APPLY_HERE_IN_A_ROW, self._batches + 1
         if (
-            turn < THREAD_IN_A_ROW
+            number < THREAD_IN_A_ROW
             or not self._is_thread_idle
             or not self._pace.is_fast
             or len(self._waiting) > APPLY_HERE_ENTRIES_MAX

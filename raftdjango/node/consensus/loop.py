@@ -1,7 +1,7 @@
 """The consensus loop of one group: feeds the core and carries out its effects.
 
-The core is fed as things arrive; its effects are taken once per turn of the event loop, after
-everything that was ready in that turn has been fed.  So batches grow by themselves under load, and
+The core is fed as things arrive; its effects are taken once per iteration of the event loop, after
+everything that was ready in that iteration has been fed.  So batches grow by themselves under load, and
 nothing waits for a batch to fill.
 """
 
@@ -73,7 +73,7 @@ class Consensus:
         self._on_role = on_role
         self._on_reads = on_reads
         self._on_failure = on_failure
-        self._turn_scheduled = False
+        self._step_scheduled = False
         self.stopped = False
         self._persisted = 0
         self._held_sends: deque[Send] = deque()
@@ -92,10 +92,10 @@ class Consensus:
             self._timer = None
 
     def touch(self) -> None:
-        """The core was fed: take its effects at the end of this turn."""
-        if not self._turn_scheduled:
-            self._turn_scheduled = True
-            self._loop.call_soon(self._turn)
+        """The core was fed: take its effects at the end of this iteration."""
+        if not self._step_scheduled:
+            self._step_scheduled = True
+            self._loop.call_soon(self._step)
 
     def receive(self, message: Message) -> None:
         """Feed a peer's message."""
@@ -141,8 +141,8 @@ class Consensus:
         self.touch()
         return number
 
-    def _turn(self) -> None:
-        self._turn_scheduled = False
+    def _step(self) -> None:
+        self._step_scheduled = False
         if self.stopped:
             return
         try:

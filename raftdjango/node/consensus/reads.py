@@ -36,7 +36,7 @@ Refreshed = Callable[["int | Refusal"], None]
 """Told the applied index, or why there is none."""
 
 
-class Reads(Protocol):
+class FreshReads(Protocol):
     """A way to a read index."""
 
     def refresh(self, *, deadline: float, refreshed: Refreshed, by_entry: bool = False) -> None:
@@ -122,7 +122,7 @@ class IndexReads:
             _tell(waiter, refusal)
 
     def refresh(self, *, deadline: float, refreshed: Refreshed, by_entry: bool = False) -> None:
-        """See `Reads`."""
+        """See `FreshReads`."""
         if self._closed is not None:
             refreshed(self._closed)
         elif by_entry:
@@ -238,7 +238,7 @@ class BarrierReads:
         self._queued_deadline = 0.0
 
     def refresh(self, *, deadline: float, refreshed: Refreshed) -> None:
-        """As `Reads` has it.  A waiter whose deadline is nearer than its round's waits with the round."""
+        """As `FreshReads` has it.  A waiter whose deadline is nearer than its round's waits with the round."""
         if len(self._queued) >= REFRESHES_MAX:
             refreshed(TOO_MANY)
             return
@@ -272,3 +272,6 @@ class BarrierReads:
             self._begin()
         for refreshed in waiters:
             refreshed(result)
+
+
+Reads = FreshReads  # Its name in earlier releases.

@@ -174,12 +174,12 @@ class Comparing:
             self._tell(self._on_compared, index, different)
 
     def _pause(self) -> None:
-        """Leave the processor to those who serve: this is in no hurry."""
+        """Leave the processor to the workers: a comparison is in no hurry."""
         if self._stop.wait(0.001):
             raise InterruptedError("this node is being stopped")
 
     def _compare(self, index: int, mine: Digests) -> list[str] | None:
-        """Tables in which this node differs from most; None: nobody can tell."""
+        """Tables in which this node differs from most; None: the digests do not tell."""
         lines = Lines(self._opened.settings, self._group.name)
         said: list[Digests] = []
         if not (others := self._others()):

@@ -8,7 +8,7 @@ import requests
 
 from raftdjango.node.data_dir import open_identity
 from raftdjango.node.forming.decisions import forming_digest, sorted_nodes
-from raftdjango.node.peers.calls import Caller, Peer, Refused
+from raftdjango.node.peers.calls import Caller, CallRefused, Peer
 from raftdjango.node.peers.peer_pb2 import Batch, CopyPart
 from raftdjango.node.peers.signing import PeerIdentity, SignatureRefused, Signer
 from raftdjango.node.peers.transport import copy_path
@@ -78,7 +78,7 @@ class Line:
             except requests.RequestException:
                 self._peer.does_not_answer(self._peer.url)
                 continue
-            except (Refused, SignatureRefused) as error:
+            except (CallRefused, SignatureRefused) as error:
                 raise OSError(str(error)) from error
             self._has_answered = True
             if answer is None or answer.refusal:

@@ -30,7 +30,7 @@ from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.database import forget_shown
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.forming.decisions import NO_MEMBER, forming_digest, removed, sorted_nodes
-from raftdjango.node.peers.calls import Caller, Peer, Refused
+from raftdjango.node.peers.calls import Caller, CallRefused, Peer
 from raftdjango.node.peers.peer_pb2 import Batch, CopyPart
 from raftdjango.node.peers.signing import PeerIdentity, SignatureRefused, Signer
 from raftdjango.node.peers.transport import copy_path, members_path
@@ -117,8 +117,14 @@ class Taking:
             for peer in self._peers:
                 try:
                     self._meta = self._fetch(peer)
-                except (Useless, Refused, SignatureRefused, Malformed, ConnectionError) as error:
-                    if isinstance(error, Refused) and self._is_removed(error):
+                except (
+                    Useless,
+                    CallRefused,
+                    SignatureRefused,
+                    Malformed,
+                    ConnectionError,
+                ) as error:
+                    if isinstance(error, CallRefused) and self._is_removed(error):
                         raise StartRefused(removed(self._sender.node_id)) from error
                     if self._join is not None and self._join.if_expected:
                         continue
@@ -134,7 +140,7 @@ class Taking:
                 break
         return False
 
-    def _is_removed(self, refusal: Refused) -> bool:
+    def _is_removed(self, refusal: CallRefused) -> bool:
         """Whether a peer that knows of this machine's time as a member says that it is none."""
         return (
             self._join is None

@@ -52,7 +52,7 @@ ANSWER_BYTES_MAX = 8 * 1024 * 1024
 """A longer answer is a breach of protocol."""
 
 
-class Refused(Exception):
+class CallRefused(Exception):
     """The peer answered with a refusal, or with something that is no answer."""
 
     def __init__(
@@ -145,12 +145,12 @@ class Call:
     def reply(self, status: int, headers: Mapping[str, str], content: bytes) -> Reply | None:
         """What the answer says; None: the peer has restarted, make another call.
 
-        Raises `Refused`, or `SignatureRefused` for an answer that proves nothing.
+        Raises `CallRefused`, or `SignatureRefused` for an answer that proves nothing.
         """
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
             # It is not proven: it is worth a line in the log, and nothing else.
-            raise Refused(f"http_{status}", _describe(status, content))
+            raise CallRefused(f"http_{status}", _describe(status, content))
         peer = self._peer
         envelope = self._signer.verify_response(
             status, self._path, header, content, request=self.envelope
@@ -164,7 +164,7 @@ class Call:
             return None
         code, detail = str(fields.get("code", "refused")), str(fields.get("detail", "refused"))
         index = fields.get("applied_index")
-        raise Refused(code, detail, envelope.sender, index if isinstance(index, int) else 0)
+        raise CallRefused(code, detail, envelope.sender, index if isinstance(index, int) else 0)
 
 
 def _read(sender: PeerIdentity, content: bytes) -> Reply:
@@ -174,7 +174,7 @@ def _read(sender: PeerIdentity, content: bytes) -> Reply:
         batch = Batch.FromString(content)
         items = decode_batch(batch)
     except (DecodeError, Malformed) as error:
-        raise Refused("malformed", f"its answer cannot be read ({error})") from error
+        raise CallRefused("malformed", f"its answer cannot be read ({error})") from error
     return Reply(
         sender,
         items,
@@ -221,7 +221,7 @@ class Caller:
     def post(self, batch: bytes, identity: PeerIdentity) -> Reply:
         """One request and its answer.
 
-        Raises `Refused`, `SignatureRefused` and `requests.RequestException`, which is an `OSError`.
+        Raises `CallRefused`, `SignatureRefused` and `requests.RequestException`, which is an `OSError`.
         """
         # The time for connecting is also that for sending.
         timeout_s = self._timeout_s + len(batch) / 2**20 * SECONDS_PER_MEBIBYTE
@@ -245,7 +245,7 @@ class Caller:
             reply = call.reply(response.status_code, headers, content)
             if reply is not None:
                 return reply
-        raise Refused("stale_boot", "it keeps changing its boot id")
+        raise CallRefused("stale_boot", "it keeps changing its boot id")
 
 
 # -- streams ---------------------------------------------------------------------------------------
@@ -265,7 +265,7 @@ class Opened(NamedTuple):
 async def open_stream(
     peer: Peer, way: str, signer: Signer, identity: PeerIdentity, forming: Nodes
 ) -> Opened:
-    """Ask `peer` for a stream.  Raises `NoStream`, `Refused`, `SignatureRefused` and `OSError`."""
+    """Ask `peer` for a stream.  Raises `NoStream`, `CallRefused`, `SignatureRefused` and `OSError`."""
     path = f"{peer.path}/{way}"
     batch = encode_batch([], forming=forming)
     for _ in range(ATTEMPTS):
@@ -289,7 +289,7 @@ async def open_stream(
                 writer.transport.abort()
                 raise
         writer.transport.abort()
-    raise Refused("stale_boot", "it keeps changing its boot id")
+    raise CallRefused("stale_boot", "it keeps changing its boot id")
 
 
 async def _connect(url: str, ca_file: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -313,3 +313,6 @@ async def _connect(url: str, ca_file: str) -> tuple[asyncio.StreamReader, asynci
 @lru_cache(maxsize=2)
 def _tls_context(ca_file: str) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=ca_file)
+
+
+Refused = CallRefused  # Its name in earlier releases.

@@ -29,7 +29,7 @@ from raftcore.messages import (
 )
 from raftdjango.node.forming.decisions import PeerRefused
 from raftdjango.node.peers.batches import OVERHEAD_BYTES, cut, encode_batch, size_of
-from raftdjango.node.peers.calls import UNREACHABLE, Caller, Refused, open_stream
+from raftdjango.node.peers.calls import UNREACHABLE, Caller, CallRefused, open_stream
 from raftdjango.node.peers.peer_pb2 import MemberFacts, Turn
 from raftdjango.node.peers.port import Forward
 from raftdjango.node.peers.signing import SignatureRefused, frame_keys
@@ -90,7 +90,7 @@ class LinkOwner(Protocol):
 
     def gone(self, name: str) -> None: ...
 
-    def refused(self, sender: PeerIdentity, refusal: Refused) -> None: ...
+    def refused(self, sender: PeerIdentity, refusal: CallRefused) -> None: ...
 
 
 class Link:
@@ -134,7 +134,7 @@ class Link:
             writer.transport.abort()
 
     def send(self, item: PeerItem) -> None:
-        """Queue `item`; it leaves with all else of this turn, or a little later."""
+        """Queue `item`; it leaves with all else of this iteration, or a little later."""
         if isinstance(item, AppendEntries):
             loop = self._loop
             if item.entries or loop is None or loop.time() < self._awaited_until:
@@ -158,7 +158,7 @@ class Link:
             self._awaited_until = self._loop.time() + AWAITED_S
 
     def flush(self) -> None:
-        """Send now, rather than at the next turn of the loop."""
+        """Send now, rather than at the next iteration of the loop."""
         self.control.flush()
         self.entries.flush()
 
@@ -310,7 +310,7 @@ class Way:
             opened = await open_stream(
                 self._peer, self.name, self._signer, self._owner.identity, self._forming
             )
-        except Refused as refusal:
+        except CallRefused as refusal:
             # An earlier release answers 404, and some proxies let no stream through.
             if refusal.code != "no_stream" and not refusal.code.startswith("http_4"):
                 raise
@@ -398,7 +398,7 @@ class Way:
     def _failed(self, error: Exception, url: str) -> None:
         """There is no way to the peer now: what has waited for one is lost, and Raft repeats."""
         match error:
-            case Refused(code=code, detail=detail, sender=sender):
+            case CallRefused(code=code, detail=detail, sender=sender):
                 if sender is not None and sender.cluster:
                     self._owner.refused(sender, error)
             case SignatureRefused(code=code, detail=detail) | PeerRefused(code=code, detail=detail):

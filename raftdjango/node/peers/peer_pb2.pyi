@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Batch(_message.Message):
-    __slots__ = ("raft", "forwards", "answers", "fragment", "forming", "facts", "behind", "later", "turns", "copy", "join", "standing")
+    __slots__ = ("raft", "forwards", "answers", "fragment", "forming", "facts", "behind", "later", "turns", "copy", "join", "identity")
     RAFT_FIELD_NUMBER: _ClassVar[int]
     FORWARDS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_FIELD_NUMBER: _ClassVar[int]
@@ -20,7 +20,7 @@ class Batch(_message.Message):
     TURNS_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
-    STANDING_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
     raft: _containers.RepeatedScalarFieldContainer[bytes]
     forwards: _containers.RepeatedCompositeFieldContainer[Forward]
     answers: _containers.RepeatedCompositeFieldContainer[ForwardAnswer]
@@ -32,10 +32,10 @@ class Batch(_message.Message):
     turns: _containers.RepeatedCompositeFieldContainer[Turn]
     copy: CopyPart
     join: Join
-    standing: Standing
-    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., forming: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., behind: _Optional[_Iterable[int]] = ..., later: _Optional[_Iterable[bytes]] = ..., turns: _Optional[_Iterable[_Union[Turn, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ...) -> None: ...
+    identity: NodeIdentity
+    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., forming: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., behind: _Optional[_Iterable[int]] = ..., later: _Optional[_Iterable[bytes]] = ..., turns: _Optional[_Iterable[_Union[Turn, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ...) -> None: ...
 
-class Standing(_message.Message):
+class NodeIdentity(_message.Message):
     __slots__ = ("cluster", "logged", "forming")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     LOGGED_FIELD_NUMBER: _ClassVar[int]

@@ -116,7 +116,7 @@ class ReplayWindow:
         return True
 
 
-def _who(sender: PeerIdentity, receiver: str, boot: bytes, receiver_boot: bytes) -> str:
+def _parties(sender: PeerIdentity, receiver: str, boot: bytes, receiver_boot: bytes) -> str:
     """All of a header but its counter and mac: the same from request to request."""
     fields = (
         SCHEME,
@@ -137,9 +137,9 @@ def _bytes(field: str) -> bytes:
     return b"" if field == "-" else bytes.fromhex(field)
 
 
-def _parse_who(who: str) -> tuple[PeerIdentity, str, bytes, bytes]:
-    parts = who.split(" ")
-    if len(parts) != 10 or parts[0] != SCHEME or len(who) > HEADER_MAX:
+def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
+    parts = parties.split(" ")
+    if len(parts) != 10 or parts[0] != SCHEME or len(parties) > HEADER_MAX:
         raise SignatureRefused("unsigned", "Peers must send the header 'Raft 1 ...'; this is none.")
     if parts[1] != VERSION:
         raise SignatureRefused("version", f"This node speaks version {VERSION}, not {parts[1]!r}.")
@@ -157,8 +157,8 @@ def _malformed() -> SignatureRefused:
 def _decode(header: str) -> tuple[Envelope, str, str]:
     """The envelope, the text that the mac covers, and the mac."""
     text, _, mac = header.rpartition(" ")
-    who, _, number = text.rpartition(" ")
-    sender, receiver, boot, receiver_boot = _parse_who(who)
+    parties, _, number = text.rpartition(" ")
+    sender, receiver, boot, receiver_boot = _parse_parties(parties)
     if not number.isascii() or not number.isdigit() or len(number) > 18 or not boot:
         raise _malformed()
     return Envelope(sender, receiver, boot, receiver_boot, int(number)), text, mac
@@ -209,8 +209,10 @@ class Signer:
         return hashlib.blake2b(head + body, key=key, digest_size=32).hexdigest()
 
     def _seal(self, what: str, path: str, envelope: Envelope, body: bytes) -> str:
-        who = _who(envelope.sender, envelope.receiver, envelope.boot, envelope.receiver_boot)
-        text = f"{who} {envelope.counter}"
+        parties = _parties(
+            envelope.sender, envelope.receiver, envelope.boot, envelope.receiver_boot
+        )
+        text = f"{parties} {envelope.counter}"
         mac = self._mac(self._key, what, path, text, body) if self._key else "-"
         return f"{text} {mac}"
 

@@ -21,7 +21,7 @@ from google.protobuf.message import DecodeError
 from raftcore.errors import Malformed
 from raftdjango.node.forming.decisions import PeerRefused
 from raftdjango.node.peers.batches import Assembly, decode_batch
-from raftdjango.node.peers.peer_pb2 import Batch, Standing
+from raftdjango.node.peers.peer_pb2 import Batch, NodeIdentity
 from raftdjango.node.sockets import sending_at_once
 
 if TYPE_CHECKING:
@@ -117,10 +117,10 @@ class Stream(asyncio.Protocol):
         identity = self._owner.identity
         if identity is not self._told:
             self._told = identity
-            standing = Standing(
+            told = NodeIdentity(
                 cluster=identity.cluster, logged=identity.logged, forming=identity.forming
             )
-            batch += Batch(standing=standing).SerializeToString()  # Joined, two messages are one.
+            batch += Batch(identity=told).SerializeToString()  # Joined, two messages are one.
         self._sent += 1
         self._has_spoken = True
         mac = _mac(self._out_key, self._sent, batch)
@@ -183,8 +183,8 @@ class Stream(asyncio.Protocol):
     def _take(self, data: bytes) -> None:
         try:
             batch = Batch.FromString(data)
-            if batch.HasField("standing"):
-                told = batch.standing
+            if batch.HasField("identity"):
+                told = batch.identity
                 self._sender = replace(
                     self._sender, cluster=told.cluster, logged=told.logged, forming=told.forming
                 )

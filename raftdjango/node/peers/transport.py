@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from raftcore.messages import Message
     from raftdjango.conf import Settings
     from raftdjango.node.forming.decisions import Forming, Nodes
-    from raftdjango.node.peers.calls import Refused
+    from raftdjango.node.peers.calls import CallRefused
     from raftdjango.node.peers.port import PeerItem, Receiver
     from raftdjango.node.peers.signing import Envelope, PeerIdentity
 
@@ -133,7 +133,7 @@ class Transport:
             link.send(item)
 
     def flush(self) -> None:
-        """Have what was sent leave with this turn of the loop."""
+        """Have what was sent leave with this iteration of the loop."""
         for link in self._links.values():
             link.flush()
 
@@ -225,7 +225,7 @@ class Transport:
         """There is neither a stream nor a way to open one."""
         self._receiver.on_gone(self._member(name))
 
-    def refused(self, sender: PeerIdentity, refusal: Refused) -> None:
+    def refused(self, sender: PeerIdentity, refusal: CallRefused) -> None:
         """A member of a cluster refuses this node."""
         # A wiped node must learn even from a refusal that the cluster exists.
         with contextlib.suppress(PeerRefused):

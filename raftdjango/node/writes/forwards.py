@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Protocol
 from raftcore.types import Role
 from raftdjango.node.limits import HELD_BYTES_MAX, HELD_FORWARDS_MAX
 from raftdjango.node.peers.peer_pb2 import ForwardAnswer
-from raftdjango.node.writes.intake import Placement, Refused
+from raftdjango.node.writes.intake import NotAppended, Placement
 
 if TYPE_CHECKING:
     from raftdjango.node.peers.port import Forward, PeerTransport
 
 _RESULTS = {
-    Refused.BUSY: ForwardAnswer.BUSY,
-    Refused.HELD: ForwardAnswer.BUSY,
-    Refused.TRANSFERRING: ForwardAnswer.TRANSFERRING,
-    Refused.TOO_LARGE: ForwardAnswer.TOO_LARGE,
-    Refused.NOT_LEADER: ForwardAnswer.NOT_LEADER,
+    NotAppended.BUSY: ForwardAnswer.BUSY,
+    NotAppended.HELD: ForwardAnswer.BUSY,
+    NotAppended.TRANSFERRING: ForwardAnswer.TRANSFERRING,
+    NotAppended.TOO_LARGE: ForwardAnswer.TOO_LARGE,
+    NotAppended.NOT_LEADER: ForwardAnswer.NOT_LEADER,
 }
 
 
@@ -46,10 +46,10 @@ class Forwards:
     def take(self, sender: str, item: Forward) -> None:
         """Append a peer's proposal and tell it where, or why not."""
         view = self._view
-        placement: Placement = Refused.BUSY
+        placement: Placement = NotAppended.BUSY
         if not view.stopping or view.role is Role.LEADER:
             placement = view.append(item.proposal_id, item.command)
-        if placement is Refused.HELD and self._keep(sender, item):
+        if placement is NotAppended.HELD and self._keep(sender, item):
             return  # Answered once it is appended.
         self._answer(sender, item.proposal_id, placement)
 
@@ -66,7 +66,7 @@ class Forwards:
 
     def _answer(self, sender: str, proposal_id: bytes, placement: Placement) -> None:
         answer = ForwardAnswer(proposal_id=proposal_id)
-        if isinstance(placement, Refused):
+        if isinstance(placement, NotAppended):
             answer.result = _RESULTS[placement]
         else:
             answer.result = ForwardAnswer.ACCEPTED

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 PROPOSAL_ID_BYTES_MAX = 64
 
 
-class Refused(Enum):
+class NotAppended(Enum):
     """Why the leader did not append; the names are those of `ForwardAnswer.Result`."""
 
     BUSY = "busy"
@@ -31,7 +31,7 @@ class Refused(Enum):
     """Until a block that has claims is over; only the leader knows."""
 
 
-Placement = tuple[int, int] | Refused
+Placement = tuple[int, int] | NotAppended
 """(index, term) where the command was appended, or why not."""
 
 
@@ -69,17 +69,19 @@ class Intake:
         if recent := self._recent.get(proposal_id):
             return recent
         if len(command) > self._command_bytes_max or len(proposal_id) > PROPOSAL_ID_BYTES_MAX:
-            return Refused.TOO_LARGE
+            return NotAppended.TOO_LARGE
         if self._held_back(proposal_id, command):
-            return Refused.HELD
+            return NotAppended.HELD
         if self._overloaded():
-            return Refused.BUSY
+            return NotAppended.BUSY
         try:
             placed = self._core.propose(command, self._now_ms())
         except NotLeader:
-            return Refused.NOT_LEADER
+            return NotAppended.NOT_LEADER
         except ProposalRefused as refusal:
-            return Refused.TRANSFERRING if refusal.reason == "transferring" else Refused.BUSY
+            return (
+                NotAppended.TRANSFERRING if refusal.reason == "transferring" else NotAppended.BUSY
+            )
         self._remember(proposal_id, placed)
         return placed
 
@@ -95,3 +97,6 @@ class Intake:
         self._recent[proposal_id] = placed
         if len(self._recent) > RECENT_IDS_MAX:
             del self._recent[next(iter(self._recent))]
+
+
+Refused = NotAppended  # Its name in earlier releases.

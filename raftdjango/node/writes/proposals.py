@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.client import channel_pb2, proposal_ids
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
-from raftdjango.node.writes.intake import Placement, Refused
+from raftdjango.node.writes.intake import NotAppended, Placement
 from raftdjango.writeset import Command, encode_command
 
 if TYPE_CHECKING:
@@ -330,12 +330,12 @@ class Proposals:
         view.forward(leader, waiting.proposal_id, waiting.command)
 
     def _placed_here(self, waiting: Waiting, placement: Placement) -> None:
-        if placement is Refused.TOO_LARGE:
+        if placement is NotAppended.TOO_LARGE:
             self._settle(waiting, _too_large(waiting, certain=not waiting.left))
-        elif isinstance(placement, Refused):
+        elif isinstance(placement, NotAppended):
             waiting.term = waiting.index = 0
             # What is held back for a block's claims is placed when they end.
-            patience = ANSWER_RETRY_S if placement is Refused.HELD else BUSY_RETRY_S
+            patience = ANSWER_RETRY_S if placement is NotAppended.HELD else BUSY_RETRY_S
             waiting.retry_at = self._now() + self._jitter(patience)
         else:
             waiting.handed += 1

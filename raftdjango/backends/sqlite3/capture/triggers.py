@@ -1,4 +1,4 @@
-"""The journal: TEMP triggers of one connection note every changed row, in order, while it speculates.
+"""The journal: TEMP triggers of one connection note every changed row, in order.
 
 The journal is a TEMP table, so it shares the fate of transaction, savepoint and failed statement.  TEMP
 triggers belong to their connection: the applier never fires them, and the user's file holds nothing of

@@ -1,1 +1,1 @@
-"""One transaction: speculated on this machine, proposed, or given up."""
+"""One transaction: executed on this machine, proposed, or given up."""

@@ -26,7 +26,7 @@ NOT_SET_UP = (
 )
 
 
-class Turns(Protocol):
+class LockOrder(Protocol):
     """The order at the lock: `raftdjango.right_of_way`'s file, or what stands for it in tests."""
 
     keeping: Keeping
@@ -38,7 +38,7 @@ class Turns(Protocol):
         """Whether no process is to be let in first."""
 
     def acquire(self, begin: Callable[[], bool], timeout_s: float, *, first: bool = False) -> bool:
-        """Call `begin` when it is one's turn, until it has the lock."""
+        """Call `begin` once this worker is first in line, until it has the lock."""
 
     def watch(self, interrupt: Callable[[], None], *, reserved_ms: int = 0) -> object:
         """The lock is held: have `interrupt` called when others have waited long enough."""
@@ -58,8 +58,8 @@ class WriteLock:
     def __init__(self, connection: LockedConnection, capture: Capture) -> None:
         self.connection = connection
         self.capture = capture
-        self.find_right_of_way: Callable[[], Turns | None] = lambda: None
-        self.right_of_way: Turns | None = None
+        self.find_right_of_way: Callable[[], LockOrder | None] = lambda: None
+        self.right_of_way: LockOrder | None = None
         """None before there is a node that could wait."""
         self.timeout_s = 5.0
         self.turn_s = 0.0

@@ -205,6 +205,6 @@ def _check_voters(target: Membership) -> None:
     if len(witnesses) >= quorum.majority(len(target.voters)):
         raise ChangeRefused(
             "witnesses",
-            "Witnesses would be a majority of the voters, and what they agreed upon be known to "
-            "nobody: have more voters with data than witnesses.",
+            "Witnesses would be a majority of the voters, and could commit entries that no node "
+            "stores: have more voters with data than witnesses.",
         )

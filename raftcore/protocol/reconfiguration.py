@@ -51,7 +51,8 @@ def leave_joint(node: Node) -> tuple[int, int]:
 def follow_up(node: Node) -> None:
     """Do what had to wait until the membership in force is committed.
 
-    Each `take_effects` checks this, so it also covers what a transfer delayed or an earlier leader began.
+    Each `take_effects` checks this, so it also covers what a transfer delayed or an earlier leader
+    began.
     """
     leading, log, membership = node.leading, node.log, node.membership
     if leading is None or log.membership_index > log.commit_index:

@@ -114,6 +114,8 @@ class Consensus:
         self.connection = open_database(path)
         self.applier = Applier(self.connection, patience_s=30.0)
         self.applier.prepare()
+        self.reader = open_database(path, for_applier=False, timeout_s=30.0)
+        """Shows the newest commit; used under the lock of `leases`."""
         self._started = time.monotonic()
         self._time_ms = self.applier.state.time_ms
 
@@ -149,6 +151,7 @@ class Consensus:
             if forget:
                 cls._allowed.discard(path)
         if consensus is not None:
+            consensus.reader.close()
             consensus.connection.close()
         return known
 
@@ -359,10 +362,11 @@ class InProcessClient:
         exact: bool = False,
     ) -> range:
         """The keys that stock Django would give: right behind those in use, no block kept back."""
-        connection = self.wrapper.connection
-        return self.consensus.leases.take(
-            table, count, lambda: max(_last_key(connection, table), above)
-        )
+        consensus, replication = self.consensus, self.wrapper.replication
+        # Without the write lock, a block's view lacks what other threads have committed since it began.
+        sees_all = replication.holds_write_lock() or replication.nested.active
+        connection = self.wrapper.connection if sees_all else consensus.reader
+        return consensus.leases.take(table, count, lambda: max(_last_key(connection, table), above))
 
     def claim(
         self,

@@ -80,6 +80,15 @@ class TestRaces(TransactionTestCase):
         keys = [key for keys in together(work, WORKERS) for key in keys]
         assert len(set(keys)) == WORKERS * ROUNDS == Account.objects.count()
 
+    def test_a_block_gets_no_key_that_was_used_since_it_began(self) -> None:
+        connection.replication.keys_taken.clear()  # So that each row asks for its key.
+        with transaction.atomic():
+            Account.objects.create(name="first")
+            elsewhere(lambda: Account.objects.create(name="between"))
+            Account.objects.create(name="last")
+        names = Account.objects.order_by("pk").values_list("name", flat=True)
+        assert list(names) == ["first", "between", "last"]
+
     def test_raw_inserts_never_share_a_key(self) -> None:
         def work(number: int) -> None:
             for n in range(ROUNDS):
@@ -142,6 +151,7 @@ class TestRightOfWay(TransactionTestCase):
         with transaction.atomic():
             Account.objects.create(name="slow")
             Account.objects.create(name="slower")
+            assert Account.objects.filter(name="slow").exists()  # which takes the lock
             thread = self.applier_waits()
             thread.join(60)  # user code that takes its time
             assert not thread.is_alive()

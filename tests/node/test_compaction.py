@@ -203,7 +203,7 @@ def test_a_database_that_cannot_be_synced_keeps_the_log(
     notes = Notes(cluster, "n1")
     notes.write(120)
     wait_for_compaction(cluster, "n2", "n3")
-    wait_until(lambda: "cannot be synced" in caplog.text, "the warning")
+    wait_until(lambda: "cannot sync the database" in caplog.text, "the warning")
     assert first_index(cluster, "n1") == 1
     one._sync_database = sync
     notes.write(1)

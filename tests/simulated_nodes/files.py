@@ -54,7 +54,9 @@ def write_by_hand(world, machine) -> None:
     Once, so that most nodes have what is right.
     """
     if len(world.machines) > 2 and not world.coverage[BY_HAND] and machine.serves:
-        world.coverage[BY_HAND] += 1
         with closing(sqlite3.connect(machine.database)) as shell:
+            if not shell.execute("PRAGMA table_info(note)").fetchall():
+                return  # A power cut took it, and the log has not brought it back yet.
+            world.coverage[BY_HAND] += 1
             shell.execute("INSERT INTO note VALUES (-1, 'by hand')")
             shell.commit()

@@ -20,6 +20,7 @@ from django.db import OperationalError
 
 from raftdjango.backends.sqlite3.statements.facts import ANY_TABLE
 from raftdjango.backends.sqlite3.statements.inserts import Key, is_null, read_insert, read_keys
+from raftdjango.conf import get_settings
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable
 from raftdjango.writeset.chosen_keys import NO_KEYS_LEFT, with_remedy
 from raftdjango.writeset.rows import INTEGER_MAX
@@ -42,9 +43,9 @@ FAR_ABOVE = 2**52
 """Where rows are counted that SQLite chooses keys for."""
 LEASED_MAX = 2**20
 """More keys at a time no node gives."""
-LEASE_S, LEASE_IN_TURN_S = 5.0, 1.0
-"""How long a block waits for keys.  A lease may have to be applied first, and the block gives way for that;
-but not in a turn or a migration, in which other keys will do, since nothing else is written."""
+LEASE_IN_TURN_S = 1.0
+"""How long a block waits for keys in a turn or a migration: it does not give way for the lease to be applied,
+and other keys will do, since nothing else is written.  Other blocks wait for half of `COMMIT_TIMEOUT_S`."""
 _COUNTER = "max(CAST(seq AS INTEGER)) FROM main.sqlite_sequence"
 """What SQLite makes of a counter, which users may have written."""
 _ALIASES = frozenset({"rowid", "oid", "_rowid_"})
@@ -351,7 +352,7 @@ class Reservation:
             return self._replication.client.lease_keys(
                 name,
                 count,
-                timeout_s=LEASE_IN_TURN_S if in_turn else LEASE_S,
+                timeout_s=LEASE_IN_TURN_S if in_turn else get_settings().commit_timeout_s / 2,
                 after=self._block.schema_version,
                 above=above,
                 exact=self._is_migrating,

@@ -37,8 +37,8 @@ def cases(options: argparse.Namespace, system: System) -> list[Case]:
         for writers in options.writers
         for placement in system.placements
         if placement in ("", *options.placements)
-        # Elsewhere than in `create`, where the writers are makes no new point.
-        if placement in ("", "leader") or workload == "create"
+        # Elsewhere than in these two, where the writers are makes no new point.
+        if placement in ("", "leader") or (workload in {"create", "atomic"} and writers <= 8)
     ]
 
 

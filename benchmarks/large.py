@@ -14,13 +14,13 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.run import Writers
-from benchmarks.systems import SYSTEMS
+from benchmarks.systems import SYSTEMS, Floor
 from benchmarks.workloads import LARGE
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.large", description=__doc__)
-    names = [system.name for system in SYSTEMS]
+    names = [system.name for system in SYSTEMS if system is not Floor]
     parser.add_argument("--systems", nargs="+", choices=names, default=names)
     parser.add_argument("--workloads", nargs="+", choices=list(LARGE), default=list(LARGE))
     parser.add_argument("--seconds", type=float, default=10.0, help="of each measurement")

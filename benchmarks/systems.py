@@ -199,6 +199,30 @@ class PostgreSQL(System):
         }
 
 
+class Floor(System):
+    """Three bare loops: see `benchmarks.floor`."""
+
+    name = "floor"
+
+    def start(self) -> None:
+        ports = [str(port) for port in free_ports(2)]
+        for name, arguments in (("n2", ports[:1]), ("n3", ports[1:]), ("n1", ports)):
+            tables = StockSQLite(self.folder / name)
+            tables.start()
+            process = self.processes[name] = subprocess.Popen(
+                [sys.executable, "-m", "benchmarks.floor.node", str(tables.folder), *arguments],
+                cwd=ROOT,
+                stdout=subprocess.PIPE,
+                text=True,
+            )
+            assert process.stdout is not None
+            process.stdout.readline()
+        self._socket = tables.folder / "socket"
+
+    def database(self, node: int) -> dict[str, Any]:
+        return {"ENGINE": "benchmarks.floor", "NAME": ":memory:", "HOST": str(self._socket)}
+
+
 class RaftDjango(System):
     """Three raftnodes on the loopback."""
 
@@ -272,4 +296,4 @@ class RaftDjango(System):
         return {"commit_index": status["commit_index"], "log_syncs": status.get("log_syncs", 0)}
 
 
-SYSTEMS: tuple[type[System], ...] = (StockSQLite, PostgreSQL, RaftDjango)
+SYSTEMS: tuple[type[System], ...] = (StockSQLite, PostgreSQL, Floor, RaftDjango)

@@ -94,6 +94,11 @@ class Config:
     """Entries before a snapshot that the log keeps, so that a follower slightly behind gets entries
     instead of the whole state."""
 
+    gather_ms: int = 0
+    """How long a leader may hold back what no commit waits for: the commit index, and entries for
+    followers beyond the quickest majority.  Followers then write and apply several entries at once,
+    up to this much later.  `RaftCore.hurry` exempts a member.  0: all is sent at once."""
+
     def __post_init__(self) -> None:
         if not is_node_id(self.node_id):
             raise ValueError(f"node_id ({self.node_id!r}) is no text of 1 to 255 characters")
@@ -120,6 +125,7 @@ class Config:
                 raise ValueError(f"{name} must be positive")
         for name in (
             "priority",
+            "gather_ms",
             "commit_stall_ms",
             "snapshot_log_bytes",
             "snapshot_trailing_entries",

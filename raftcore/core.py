@@ -52,6 +52,7 @@ from raftcore.protocol import (
     compaction,
     election,
     follower,
+    gathering,
     leader,
     priority,
     reads,
@@ -218,6 +219,14 @@ class RaftCore:
         self._advance(now_ms)
         election.on_gone(self._node, peer)
 
+    def hurry(self, member: NodeId, now_ms: int) -> None:
+        """Clients of `member` wait for entries to be applied there: it has forwarded a proposal.
+
+        For an election timeout a leader sends it everything at once, despite `Config.gather_ms`.
+        """
+        self._advance(now_ms)
+        gathering.hurry(self._node, member)
+
     def next_timer(self) -> int | None:
         """When to call `handle_timer`, unless another input comes first."""
         node = self._node
@@ -229,6 +238,7 @@ class RaftCore:
             due = [
                 node.leading.heartbeat_due_ms if node.leading.progress else None,
                 handing_over.deadline_ms if handing_over else None,
+                node.leading.gathered_due_ms,
             ]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
 
@@ -240,6 +250,7 @@ class RaftCore:
             reads.on_timer(self._node)
             election.on_timer(self._node)
         else:
+            leading.gathered_due_ms = None  # `take_effects` sends what is due, and sets it anew.
             transfer.on_timer(self._node, leading)
             priority.on_timer(self._node, leading)
             authority.on_timer(self._node, leading)

@@ -6,7 +6,7 @@ from raftcore import quorum
 from raftcore.codec import encode_membership
 from raftcore.errors import InvariantViolation, NotLeader, ProposalRefused
 from raftcore.messages import AppendEntries, AppendEntriesResponse, HeartbeatResponse
-from raftcore.protocol import authority, reads, snapshot_sending, transfer, witness
+from raftcore.protocol import authority, gathering, reads, snapshot_sending, transfer, witness
 from raftcore.state import Leading, Node
 from raftcore.state.log import ENTRY_OVERHEAD_BYTES, entry_size
 from raftcore.state.progress import Progress, ProgressState
@@ -67,9 +67,19 @@ def replicate(node: Node) -> None:
         return
     last_index, witnesses = node.log.last_index, node.membership.witnesses
     for_witnesses = witness.limit(node, leading) if witnesses else last_index
+    due = []
     for member, progress in leading.progress.items():
         through = for_witnesses if member in witnesses else last_index
-        _replicate_to(node, leading, member, progress, through=through)
+        progress.round(through, node.now_ms, node.config)
+        if progress.next_index < node.log.first_index:
+            snapshot_sending.send(node, leading, member, progress, through=through)
+        elif gathering.holds_back(node, leading, progress):
+            due.append(progress.gather_until_ms)
+            if not progress.came_late:
+                _send_entries(node, member, progress, through, progress.commit_sent)
+        else:
+            _send_news(node, leading, member, progress, through)
+    leading.gathered_due_ms = min(due) if due else None
 
 
 def on_append_entries_response(node: Node, message: AppendEntriesResponse) -> None:
@@ -92,6 +102,7 @@ def on_append_entries_response(node: Node, message: AppendEntriesResponse) -> No
     ):
         # A follower cannot hold more than it was sent; ignore one that says so.
         progress.round(node.log.last_index, node.now_ms, node.config)
+        progress.came_late = message.match_index <= node.log.commit_index
         commit(node)
         transfer.proceed(node, leading, message.follower, progress)
 
@@ -120,7 +131,7 @@ def commit(node: Node) -> None:
     of its own term may be counted).
     """
     leading = node.leading
-    if leading is None:
+    if leading is None or node.log.commit_index == node.log.last_index:
         return
 
     def match_index(member: NodeId) -> int:
@@ -146,14 +157,27 @@ def _on_refusal(
     progress.probe(next_index, leading.next_session())
 
 
-def _replicate_to(
-    node: Node, leading: Leading, member: NodeId, progress: Progress, *, through: int
+def _send_news(
+    node: Node, leading: Leading, member: NodeId, progress: Progress, through: int
+) -> None:
+    """Send entries up to `through`, and the commit index."""
+    committed = node.log.commit_index
+    before = progress.next_index, progress.commit_sent
+    _send_entries(node, member, progress, through, committed)
+    if progress.check_due:
+        # In a session of its own, so that it is answered whatever was answered before.
+        progress.session = leading.next_session()
+        _send(node, member, progress, (), committed)
+    elif progress.may_be_told(committed):
+        _send(node, member, progress, (), committed)
+    if (progress.next_index, progress.commit_sent) != before:
+        gathering.begin(node, progress)
+
+
+def _send_entries(
+    node: Node, member: NodeId, progress: Progress, through: int, committed: int
 ) -> None:
     config, log = node.config, node.log
-    progress.round(through, node.now_ms, config)
-    if progress.next_index < log.first_index:
-        snapshot_sending.send(node, leading, member, progress, through=through)
-        return
     disk_reads = 0
     while progress.next_index <= through and progress.may_send(config):
         if not log.in_memory(progress.next_index):
@@ -163,22 +187,18 @@ def _replicate_to(
         entries = log.entries(progress.next_index, through, config.append_bytes_max)
         if member in node.membership.witnesses:
             entries = witness.without_data(entries)
-        _send(node, member, progress, entries)
+        _send(node, member, progress, entries, committed)
         progress.sent(entries[-1].index, sum(map(entry_size, entries)))
-    if progress.check_due:
-        # In a session of its own, so that it is answered whatever was answered before.
-        progress.session = leading.next_session()
-        _send(node, member, progress, ())
-    elif progress.may_be_told(log.commit_index):
-        _send(node, member, progress, ())
 
 
-def _send(node: Node, member: NodeId, progress: Progress, entries: tuple[Entry, ...]) -> None:
+def _send(
+    node: Node, member: NodeId, progress: Progress, entries: tuple[Entry, ...], committed: int
+) -> None:
     log = node.log
     prev = progress.next_index - 1
     progress.check_due = False
     if progress.state is ProgressState.REPLICATE:
-        progress.commit_sent = min(log.commit_index, prev + len(entries))
+        progress.commit_sent = min(committed, prev + len(entries))
     node.outbox.send(
         member,
         AppendEntries(
@@ -187,7 +207,7 @@ def _send(node: Node, member: NodeId, progress: Progress, entries: tuple[Entry, 
             prev_log_index=prev,
             prev_log_term=log.term(prev),
             entries=entries,
-            leader_commit=log.commit_index,
+            leader_commit=committed,
             session=progress.session,
         ),
     )

@@ -42,6 +42,8 @@ class Leading:
     )
     """Number and time of the last heartbeats that the timer sent."""
     sessions: int = 0
+    gathered_due_ms: int | None = None
+    """When news that is held back has to be sent (`gathering`)."""
     transfer: Transfer | None = None
     offered_ms: int = 0
     """When this leader last offered leadership to a voter of higher priority; at first, when it was

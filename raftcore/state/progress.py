@@ -30,11 +30,14 @@ class Progress:
         "_inflight_bytes",
         "_last_round_short",
         "answered_sequence",
+        "came_late",
         "check_due",
         "commit_sent",
         "contact_ms",
         "first_session",
+        "gather_until_ms",
         "heard_ms",
+        "hurry_until_ms",
         "match_index",
         "next_index",
         "priority",
@@ -64,6 +67,11 @@ class Progress:
         """Heartbeats answered since the last answer to an append, while an answer is due."""
         self.commit_sent = 0
         """The commit index that the follower has been told, if all arrived."""
+        self.came_late = False
+        """The entries of its last answer were committed without it."""
+        self.gather_until_ms = 0
+        """The end of the interval that began when it last got all news (`gathering`)."""
+        self.hurry_until_ms = 0
         self.answered_sequence = 0
         """The newest heartbeat that it has answered."""
         self.priority = 0

@@ -331,10 +331,12 @@ class Group:
         """Items from a peer."""
         for item in items:
             if isinstance(item, Forward):
+                self.consensus.hurry(sender)
                 self.forwards.take(sender, item)
             elif isinstance(item, ForwardAnswer):
                 self._on_forward_answer(item)
             elif isinstance(item, Turn):
+                self.consensus.hurry(sender)
                 self.claims.on_turn(sender, item)
             elif isinstance(item, MemberFacts):
                 self.leader_facts.hear(sender, item, monotonic_ms())

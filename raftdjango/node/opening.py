@@ -175,10 +175,11 @@ def _core(settings: Settings, node_id: str, store: WriteAheadLog, applied_index:
             node_id=node_id,
             election_timeout_ms=settings.election_timeout_ms,
             heartbeat_ms=settings.heartbeat_ms,
-            # The driver lets the log's beginning go by its own rules: see consensus/compaction.py.
             # While so many messages are on their way, entries gather for the next: a member that writes and answers
             # several at once needs a fifth less processor time with eight writers.
             inflight_max=4,
+            gather_ms=20,
+            # The driver lets the log's beginning go by its own rules: see consensus/compaction.py.
             snapshots=True,
             snapshot_log_bytes=0,
             snapshot_trailing_entries=0,

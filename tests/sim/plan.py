@@ -132,6 +132,7 @@ class Plan:
     uncommitted_bytes_max: int
     apply_bytes_max: int
     cache_bytes_max: int
+    gather_ms: int
 
     def config(self, node_id: str, *, witness: bool = False) -> Config:
         return Config(
@@ -146,6 +147,7 @@ class Plan:
             uncommitted_bytes_max=self.uncommitted_bytes_max,
             apply_bytes_max=self.apply_bytes_max,
             cache_bytes_max=self.cache_bytes_max,
+            gather_ms=self.gather_ms,
             write_stall_ms=WRITE_STALL_MS,
             lease_reads=self.lease_reads,
             clock_drift=CLOCK_DRIFT,
@@ -230,4 +232,5 @@ def draw(rng: random.Random) -> Plan:
         uncommitted_bytes_max=rng.choice((1, 1000)) if small else 64 << 20,
         apply_bytes_max=rng.choice((2000, 2000 if turn_max_us else 1)) if small else 16 << 20,
         cache_bytes_max=rng.choice((1, 300, 3000)) if small else 16 << 20,
+        gather_ms=rng.choice((0, 0, 2, 5)),
     )

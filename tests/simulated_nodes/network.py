@@ -73,9 +73,6 @@ class SimulatedLink:
     def stop(self) -> None:
         self._runs = False
 
-    def heard(self, items) -> None:
-        pass
-
     def send(self, item) -> None:
         if not self._queued:
             the_loop().call_soon(self.flush)

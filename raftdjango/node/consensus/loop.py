@@ -113,6 +113,12 @@ class Consensus:
             self.core.peer_gone(peer, monotonic_ms())
             self.touch()
 
+    def hurry(self, peer: str) -> None:
+        """Workers of this peer wait for entries."""
+        if not self.stopped:
+            self.core.hurry(peer, monotonic_ms())
+            self.touch()
+
     def persisted(self, ticket: int) -> None:
         """Everything up to `ticket` is durable."""
         if self.stopped:

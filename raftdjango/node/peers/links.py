@@ -16,7 +16,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Protocol
 
 from raftcore.messages import (
-    AppendEntries,
     Heartbeat,
     HeartbeatResponse,
     PreVote,
@@ -30,8 +29,7 @@ from raftcore.messages import (
 from raftdjango.node.forming.decisions import PeerRefused
 from raftdjango.node.peers.batches import OVERHEAD_BYTES, cut, encode_batch, size_of
 from raftdjango.node.peers.calls import UNREACHABLE, Caller, CallRefused, open_stream
-from raftdjango.node.peers.peer_pb2 import MemberFacts, Turn
-from raftdjango.node.peers.port import Forward
+from raftdjango.node.peers.peer_pb2 import MemberFacts
 from raftdjango.node.peers.signing import SignatureRefused, frame_keys
 from raftdjango.node.peers.stream import Stream
 
@@ -63,12 +61,6 @@ BATCH_BYTES = 256 * 1024
 """A batch takes no further items here; a longer one, of one item, is cut into pieces."""
 POST_S = 3.0
 """After so long with POST requests a stream is tried again."""
-COMMIT_S = 0.02
-"""How long the commit index waits for entries that say it as well.  With one writer that spares an eighth of
-the nodes' processor time."""
-AWAITED_S = 1.0
-"""It does not wait if the peer has passed a write on within this time, or spoken of a claim: then workers of
-the peer wait for it."""
 SETTLED_S = 1.0
 """What has lasted so long may be begun anew at once."""
 
@@ -106,23 +98,14 @@ class Link:
         self.control = Way("control", CONTROL_BYTES_MAX, large, settings, peer, signer, owner)
         self.entries = Way("entries", large, large, settings, peer, signer, owner)
         self.ways = {way.name: way for way in (self.control, self.entries)}
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._awaited_until = 0.0
-        self._commit: AppendEntries | None = None
-        """Without entries: it says how far is committed, and waits for others that do."""
-        self._commit_timer: asyncio.TimerHandle | None = None
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Begin to carry."""
-        self._loop = loop
         for way in self.ways.values():
             way.start(loop)
 
     def stop(self) -> None:
         """End; what is queued is dropped."""
-        self._loop = None
-        if self._commit_timer is not None:
-            self._commit_timer.cancel()
         for way in self.ways.values():
             way.stop()
 
@@ -134,28 +117,8 @@ class Link:
             writer.transport.abort()
 
     def send(self, item: PeerItem) -> None:
-        """Queue `item`; it leaves with all else of this iteration, or a little later."""
-        if isinstance(item, AppendEntries):
-            loop = self._loop
-            if item.entries or loop is None or loop.time() < self._awaited_until:
-                self._commit = None
-            else:
-                self._commit = item
-                if self._commit_timer is None:
-                    self._commit_timer = loop.call_later(COMMIT_S, self._send_commit)
-                return
+        """Queue `item`; it leaves with all else of this iteration."""
         (self.control if isinstance(item, CONTROL) else self.entries).send(item)
-
-    def _send_commit(self) -> None:
-        self._commit_timer = None
-        commit, self._commit = self._commit, None
-        if commit is not None:
-            self.entries.send(commit)
-
-    def heard(self, items: Iterable[PeerItem]) -> None:
-        """The peer has said this."""
-        if self._loop is not None and any(isinstance(item, Forward | Turn) for item in items):
-            self._awaited_until = self._loop.time() + AWAITED_S
 
     def flush(self) -> None:
         """Send now, rather than at the next iteration of the loop."""

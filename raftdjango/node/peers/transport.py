@@ -174,7 +174,6 @@ class Transport:
             or (_speaker(item) == member and self.forming.lets_in(sender, item))
         ]
         if allowed:
-            self._links[sender.node_id].heard(allowed)
             self._receiver.on_batch(member, allowed)
 
     def admit(self, sender: PeerIdentity, nodes: Nodes = ()) -> None:

@@ -136,7 +136,9 @@ def test_the_migration_lock(replica):
     assert node.do(MigrationLock(b"me", until_ms)).granted
     assert not node.do(MigrationLock(b"you", until_ms)).granted
     assert node.do(MigrationLock(b"me", until_ms + 500)).granted, "held longer"
-    assert not node.do(MigrationLock(b"you", 0, release=True)).granted, "not his to release"
+    assert not node.do(MigrationLock(b"you", 0, release=True)).granted, (
+        "only its holder releases it"
+    )
     assert node.do(MigrationLock(b"me", 0, release=True)).granted
     assert node.do(MigrationLock(b"you", until_ms)).granted
     node.time_ms = until_ms + 1

@@ -226,7 +226,9 @@ MOVING = [
 
 
 @pytest.mark.parametrize("operation", MOVING, ids=lambda each: type(each).__name__)
-def test_not_behind_what_may_move_it(node: Replica, operation) -> None:
+def test_nothing_is_foreseen_behind_an_entry_that_may_move_the_key(
+    node: Replica, operation
+) -> None:
     node.do(KeyLease("p", 10))
     commands = [lease(node, "p", 1), node.command(operation), lease(node, "p")]
     entries = node.entries(commands)
@@ -245,7 +247,7 @@ def test_rows_that_may_go_are_not_counted_on(replica: Make) -> None:
     assert first_keys(node, *commands) == []
 
 
-def test_not_where_a_foreign_key_may_change_other_tables(replica: Make) -> None:
+def test_nothing_is_foreseen_where_a_foreign_key_may_change_other_tables(replica: Make) -> None:
     node = replica(
         "CREATE TABLE a (id INTEGER PRIMARY KEY AUTOINCREMENT)",
         "CREATE TABLE b (id INTEGER PRIMARY KEY REFERENCES a (id) ON UPDATE CASCADE)",

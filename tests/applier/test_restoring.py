@@ -160,7 +160,7 @@ def test_nodes_come_to_the_same(replica: Replica, tmp_path: Path) -> None:
         assert replica.select(query) == twin.select(query), name
 
 
-def test_it_is_durable_before_the_file_goes(replica: Replica) -> None:
+def test_a_restore_is_durable_before_the_file_goes(replica: Replica) -> None:
     """After a power cut there would else be neither."""
     seen = []
 

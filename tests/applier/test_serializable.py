@@ -135,7 +135,7 @@ def test_an_unchanged_table(node):
     assert commit(node, reads).kind is APPLIED
 
 
-def test_its_own_changes_do_not_count(node):
+def test_a_blocks_own_changes_do_not_invalidate_its_reads(node):
     reads = Reads(now(node), ("p", "child", "other"), ())
     assert commit(node, reads, Insert(P, (3, "c")), Insert(OTHER, (1, 1))).kind is APPLIED
 
@@ -226,7 +226,7 @@ def test_storage_classes_are_one(node):
     assert check(node, since, query) == conflict("loose")
 
 
-def test_it_is_not_made_again_where_its_tables_are_unchanged(node, names):
+def test_a_query_is_not_repeated_if_its_tables_are_unchanged(node, names):
     wrong = replace(names, digest=bytes(16))
     assert check(node, now(node), wrong).kind is APPLIED
 

@@ -155,7 +155,7 @@ class TestStaleViews(TransactionTestCase):
             raw("INSERT INTO backend_account VALUES (9, 'ada', lower(7))")
         assert calls == [1]
 
-    def test_in_a_block_it_stays_but_the_block_is_lost(self) -> None:
+    def test_a_caught_error_from_a_stale_view_aborts_the_block(self) -> None:
         Account.objects.create(name="ada")
 
         def leave(call: int) -> None:
@@ -171,7 +171,7 @@ class TestStaleViews(TransactionTestCase):
             Account.objects.create(name="bob")
         assert not Account.objects.exists()
 
-    def test_in_a_block_on_a_view_where_it_still_fails(self) -> None:
+    def test_a_block_commits_if_its_caught_error_holds_on_a_fresh_view(self) -> None:
         """Others wrote meanwhile, but the constraint fails all the same."""
         Account.objects.create(name="ada")
 
@@ -184,7 +184,7 @@ class TestStaleViews(TransactionTestCase):
             Account.objects.create(pk=far_key(), name="bob")
         assert Account.objects.count() == 3
 
-    def test_in_a_block_that_met_no_error_nothing_is_asked(self) -> None:
+    def test_a_block_without_errors_asks_for_no_refresh(self) -> None:
         with before_each("refresh", lambda call: None) as calls, transaction.atomic():
             Account.objects.create(name="ada")
             Account.objects.create(name="bob")
@@ -203,7 +203,7 @@ class OrFail:
             raw(self.insert)
         assert set(Account.objects.values_list("name", flat=True)) == {"a", "b"}
 
-    def test_so_are_earlier_updates(self) -> None:
+    def test_or_fail_keeps_earlier_updates(self) -> None:
         Account.objects.bulk_create(Account(pk=n, name=name) for n, name in enumerate("abc", 1))
         with pytest.raises(IntegrityError):
             raw("UPDATE OR FAIL backend_account SET name = 'x'")
@@ -235,7 +235,7 @@ class TestOrFail(OrFail, TransactionTestCase):
         assert calls == [1]
         assert Account.objects.count() == 2
 
-    def test_they_are_one_entry(self) -> None:
+    def test_rows_kept_by_or_fail_are_one_entry(self) -> None:
         with entries() as found, pytest.raises(IntegrityError):
             raw(self.insert)
         assert [kinds(each) for each in found] == [["Insert", "Insert"]]
@@ -268,7 +268,7 @@ class TestVerdicts(TransactionTestCase):
         assert not Account.objects.exists()
         return caught.value
 
-    def test_conflict(self) -> None:
+    def test_a_conflict_verdict_names_table_key_and_index(self) -> None:
         error = self.raised(Verdict(VerdictKind.CONFLICT, table="backend_account", key=(1,)))
         assert isinstance(error, TransactionConflict)
         assert (error.table, error.key, error.log_index) == ("backend_account", (1,), 10**6)
@@ -278,15 +278,15 @@ class TestVerdicts(TransactionTestCase):
         assert isinstance(error, TransactionConflict)
         assert "schema was changed" in str(error)
 
-    def test_expired(self) -> None:
+    def test_an_expired_verdict_raises_cluster_unavailable(self) -> None:
         error = self.raised(Verdict(VerdictKind.EXPIRED))
         assert isinstance(error, ClusterUnavailable)
 
-    def test_operational_error(self) -> None:
+    def test_an_operational_error_keeps_its_message(self) -> None:
         error = self.raised(Verdict(VerdictKind.OPERATIONAL_ERROR, message="no such table: x"))
         assert str(error) == "no such table: x"
 
-    def test_integrity_error(self) -> None:
+    def test_an_integrity_verdict_raises_integrity_error(self) -> None:
         verdict = Verdict(VerdictKind.INTEGRITY_ERROR, message="FOREIGN KEY constraint failed")
         with answering(lambda: Outcome(verdict, 1)), pytest.raises(IntegrityError):
             with transaction.atomic():
@@ -322,7 +322,7 @@ class TestCommit(TransactionTestCase):
             Account.objects.create(pk=key, name="late")
         assert Booking.objects.get().account.name == "late"
 
-    def test_too_large_is_said_before_sending(self) -> None:
+    def test_an_oversized_transaction_is_refused_before_sending(self) -> None:
         client = connection.replication.client
         client.transaction_bytes_max = 10_000
         try:

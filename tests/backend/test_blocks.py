@@ -104,7 +104,7 @@ class TestOneEntry(TransactionTestCase):
 
 
 class TestSavepoints(TransactionTestCase):
-    def test_in_every_order(self) -> None:
+    def test_nested_savepoints_are_kept_or_undone_in_every_order(self) -> None:
         """Three nested savepoints, each kept or undone, against a model of what stays."""
         for fates in itertools.product([True, False], repeat=3):
             Account.objects.all().delete()

@@ -115,7 +115,7 @@ class TestConfirmed(Refreshed):
             fails(lambda: create("0"))
         assert names() == ["0", "dora"]
 
-    def test_inside_a_savepoint_of_a_savepoint(self) -> None:
+    def test_a_failure_in_nested_savepoints_is_confirmed(self) -> None:
         with transaction.atomic():
             with transaction.atomic():
                 create("ada")
@@ -125,21 +125,21 @@ class TestConfirmed(Refreshed):
             create("bob")
         assert names() == ["ada", "bob"]
 
-    def test_update(self) -> None:
+    def test_a_failed_update_is_confirmed(self) -> None:
         with transaction.atomic():
             create("ada")
             create("bob")
             fails(lambda: Account.objects.filter(name="bob").update(name="ada"))
         assert names() == ["ada", "bob"]
 
-    def test_not_null_and_check(self) -> None:
+    def test_not_null_and_check_failures_are_confirmed(self) -> None:
         with transaction.atomic():
             create("ada")
             fails(lambda: Account.objects.filter(name="ada").update(name=None), match="NOT NULL")
             fails(lambda: raw("INSERT INTO backend_reading (extra) VALUES ('{')"), match="CHECK")
         assert names() == ["ada"]
 
-    def test_many(self) -> None:
+    def test_a_failed_executemany_is_confirmed(self) -> None:
         """What the sets of parameters before the failed one wrote is not among the rows before it."""
 
         def insert(*found: str) -> None:
@@ -155,7 +155,7 @@ class TestConfirmed(Refreshed):
             fails(lambda: create("carl"))
         assert names() == ["ada", "carl"]
 
-    def test_or_fail(self) -> None:
+    def test_a_failed_insert_or_fail_is_confirmed(self) -> None:
         with transaction.atomic():
             create("ada")
             for name in ("bob", "carl"):
@@ -181,7 +181,7 @@ class TestConfirmed(Refreshed):
             fails(lambda: raw(f"INSERT INTO backend_reading SELECT 1, {values}"), match="id")
         assert raw("SELECT id, number FROM backend_reading") == [(1, None)]
 
-    def test_replaced_row(self) -> None:
+    def test_a_collision_with_a_replaced_row_is_confirmed(self) -> None:
         with transaction.atomic():
             create("ada")
             raw("REPLACE INTO backend_account (id, name, balance) VALUES (500, 'ada', 3)")
@@ -231,7 +231,7 @@ class TestForeignKeys(Refreshed):
         self.addCleanup(raw, "DROP TABLE parent")
         self.addCleanup(raw, "DROP TABLE child")
 
-    def test_missing_parent(self) -> None:
+    def test_a_failure_for_a_missing_parent_is_confirmed(self) -> None:
         with transaction.atomic():
             raw("INSERT INTO parent VALUES (4, 'd')")
             raw("DELETE FROM parent WHERE id = 4")
@@ -239,7 +239,7 @@ class TestForeignKeys(Refreshed):
             raw("INSERT INTO parent VALUES (4, 'd')")
         assert raw("SELECT count(*) FROM parent") == [(4,)]
 
-    def test_cascades(self) -> None:
+    def test_failures_after_cascades_are_confirmed(self) -> None:
         with transaction.atomic():
             raw("DELETE FROM parent WHERE id = 1")
             raw("UPDATE parent SET id = 7 WHERE id = 2")
@@ -247,7 +247,7 @@ class TestForeignKeys(Refreshed):
             fails(lambda: raw("INSERT INTO child VALUES (20, 3, 3)"), match="id")
         assert raw("SELECT * FROM child ORDER BY id") == [(20, 7, 3), (30, 3, None)]
 
-    def test_deferred(self) -> None:
+    def test_a_failure_with_deferred_foreign_keys_is_confirmed(self) -> None:
         """As the block had them when the statement failed."""
         with transaction.atomic():
             raw("PRAGMA defer_foreign_keys = ON")
@@ -259,7 +259,7 @@ class TestForeignKeys(Refreshed):
             raw("INSERT INTO parent VALUES (4, 'd')")
         assert raw("SELECT parent FROM child WHERE id = 40") == [(4,)]
 
-    def test_switched_off(self) -> None:
+    def test_a_failure_with_foreign_keys_off_is_confirmed(self) -> None:
         connection.disable_constraint_checking()
         try:
             with transaction.atomic():

@@ -61,7 +61,7 @@ class TestStale(TransactionTestCase):
 
         self.lost(lambda: Account.objects.filter(name="ada").delete(), block)
 
-    def test_it_fails_for_another_reason(self) -> None:
+    def test_a_block_conflicts_if_its_statement_now_fails_for_another_reason(self) -> None:
         key = far_key()
 
         def meanwhile() -> None:
@@ -156,7 +156,7 @@ class TestLock(Refreshed):
             assert names() == ["ada", "bob"]
             Account.objects.filter(name="bob").delete()
 
-    def test_not_to_be_had(self) -> None:
+    def test_a_block_fails_if_it_gets_no_lock_to_confirm_a_failure(self) -> None:
         write_lock = connection.replication.transaction.write_lock
 
         def taken() -> None:
@@ -172,7 +172,7 @@ class TestLock(Refreshed):
         del write_lock._try_begin
         assert names() == ["ada"]
 
-    def test_no_majority(self) -> None:
+    def test_a_block_fails_without_a_majority_to_confirm_a_failure(self) -> None:
         def unreachable(*, timeout_s: float) -> int:
             raise ClusterUnavailable("no majority")
 
@@ -187,7 +187,7 @@ class TestLock(Refreshed):
 class TestInsideATestCase(TestCase):
     """There views are never stale, and no statement of a block has to be remembered."""
 
-    def test_failures(self) -> None:
+    def test_failures_in_a_test_case_do_not_pile_up_in_the_script(self) -> None:
         with transaction.atomic():
             for _ in range(3):
                 with transaction.atomic():

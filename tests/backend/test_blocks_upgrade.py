@@ -115,7 +115,7 @@ class TestUpgrade(TransactionTestCase):
             transaction.savepoint_commit(outer)
         assert names() == ["ada", "bob", "dora"]
 
-    def test_too_many_reads_to_prove_anything(self) -> None:
+    def test_a_block_with_too_many_reads_to_replay_conflicts(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(script, "STEPS_MAX", 3)
             with pytest.raises(TransactionConflict), transaction.atomic():
@@ -158,7 +158,7 @@ class TestUpgrade(TransactionTestCase):
                 elsewhere(local._give_way)
         assert names() == ["ada", "bob"]
 
-    def test_a_lock_held_by_another_speculation_is_no_change(self) -> None:
+    def test_a_lock_held_by_another_local_transaction_is_no_change(self) -> None:
         """Waiting for the lock is not losing: the reads are not even run again."""
         order = []
 

@@ -18,7 +18,7 @@ from raftdjango.writeset import Delete, Insert, Table, Update, Value
 from tests.backend.helpers import elsewhere, entries, kinds, only, raw
 from tests.backend.models import Account, Booking, Reading, Tag
 
-# All tests run in verify mode: the applier compares the tables with the speculation's.
+# All tests run in verify mode: the applier compares the tables with the local transaction's.
 
 
 class TestRows(TransactionTestCase):
@@ -107,7 +107,7 @@ class TestRows(TransactionTestCase):
             tag.accounts.set([bob])
         assert [kinds(each) for each in found] == [["Insert", "Insert"], ["Delete"]]
 
-    def test_executemany(self) -> None:
+    def test_executemany_captures_every_row(self) -> None:
         with entries() as found, connection.cursor() as cursor:
             cursor.executemany(
                 "INSERT INTO backend_account (name, balance) VALUES (%s, %s)",
@@ -129,7 +129,7 @@ class TestRows(TransactionTestCase):
             assert cursor.rowcount == 1
             assert cursor.description is None
 
-    def test_with_clause(self) -> None:
+    def test_an_update_with_a_cte_is_captured(self) -> None:
         Account.objects.create(name="ada")
         raw("WITH x AS (SELECT 5 AS n) UPDATE backend_account SET balance = (SELECT n FROM x)")
         assert Account.objects.get().balance == 5
@@ -216,7 +216,7 @@ class TestTables(TransactionTestCase):
             assert elsewhere(lambda name=name: raw(f"SELECT count(*) FROM {name}")) == [(3,)]
             raw(f"DROP TABLE {name}")
 
-    def test_without_rowid_and_odd_names(self) -> None:
+    def test_a_table_without_rowid_and_with_odd_names_is_captured(self) -> None:
         raw('CREATE TABLE "odd ""name" ("the key" TEXT PRIMARY KEY, "select" TEXT) WITHOUT ROWID')
         raw("INSERT INTO \"odd \"\"name\" VALUES ('a', 'b')")
         raw('UPDATE "odd ""name" SET "select" = \'c\'')

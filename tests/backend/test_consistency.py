@@ -67,7 +67,7 @@ def test_every_way_to_read(node: Node, read: Any) -> None:
 
 
 @committed
-def test_without_autocommit(node: Node) -> None:
+def test_linearizable_reads_are_fresh_without_autocommit(node: Node) -> None:
     transaction.set_autocommit(False)
     try:
         with linearizable():
@@ -153,7 +153,7 @@ def test_an_unanswered_question_proves_nothing(node: Node, clock: Clock) -> None
 
 @committed
 def test_a_lock_proves_nothing(node: Node, clock: Clock) -> None:
-    """The node may tell who has it before that is applied here."""
+    """The node may name the lock's holder before that is applied here."""
     clock.now += 6
     until_ms = connection.replication.client.cluster_time_ms() + 60_000
     commit.propose_body(connection.replication, MigrationLock(b"another", until_ms))

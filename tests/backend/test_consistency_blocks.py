@@ -167,7 +167,9 @@ class TestAWriteThatFindsNothing:
         return Account.objects.filter(pk=far_key()).update(balance=1)
 
     @pytest.mark.parametrize("immediate", [False, True])
-    def test_after_a_read(self, node: Node, immediate: bool) -> None:
+    def test_an_empty_write_after_a_stale_read_hides_no_conflict(
+        self, node: Node, immediate: bool
+    ) -> None:
         if immediate:
             connection.replication.begin_immediate_once()
         with pytest.raises(TransactionConflict, match="changed meanwhile"), transaction.atomic():
@@ -177,7 +179,9 @@ class TestAWriteThatFindsNothing:
             ada.save()
         assert balance() == 7, "not what was computed from before"
 
-    def test_after_a_read_and_a_write_that_was_undone(self, node: Node) -> None:
+    def test_an_empty_write_after_a_read_and_an_undone_write_does_not_conflict(
+        self, node: Node
+    ) -> None:
         with transaction.atomic():
             savepoint = connection.savepoint()
             create("undone")
@@ -189,7 +193,9 @@ class TestAWriteThatFindsNothing:
             ada.save()
         assert balance() == 1, "the block comes before the other write: no conflict"
 
-    def test_after_too_many_reads(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_empty_write_after_too_many_reads_asks_for_no_refresh(
+        self, node: Node, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(script, "STEPS_MAX", 1)
         connection.replication.begin_immediate_once()
         with transaction.atomic():

@@ -34,14 +34,14 @@ def test_a_bound_is_not_kept_by_a_file_that_was_lost(rebuilt: Node) -> None:
 
 
 @committed
-def test_nor_in_blocks(rebuilt: Node) -> None:
+def test_a_bounded_block_asks_again_after_the_file_was_lost(rebuilt: Node) -> None:
     with bounded(30), transaction.atomic():
         assert balance() == 7
     assert len(rebuilt.asked) == 1
 
 
 @committed
-def test_nor_inside_of_one_that_has_begun(rebuilt: Node) -> None:
+def test_a_bound_inside_an_open_block_asks_again_after_the_file_was_lost(rebuilt: Node) -> None:
     with transaction.atomic():
         Account.objects.exists()
         with bounded(30):

@@ -140,7 +140,7 @@ def test_parts_of_one_level(node: Node) -> None:
         assert [account.balance for account in combined] == [7]
 
 
-def test_as_a_manager() -> None:
+def test_managers_offer_the_levels() -> None:
     class Fresh(models.Model):
         objects = ConsistentManager()
         others = ConsistentQuerySet.as_manager()

@@ -34,13 +34,13 @@ def test_the_innermost_counts() -> None:
     assert level() == "local"
 
 
-def test_it_ends_with_an_error_too() -> None:
+def test_a_level_ends_with_an_error_too() -> None:
     with pytest.raises(ZeroDivisionError), linearizable():
         1 / 0
     assert level() == "local"
 
 
-def test_it_may_concern_one_database() -> None:
+def test_a_level_may_concern_one_database() -> None:
     with linearizable("other"), at_least(5, "default"):
         assert (level("default"), level("other")) == ("at least 5", "linearizable")
     with linearizable(), local("other"):
@@ -81,7 +81,7 @@ def test_other_threads_are_not_concerned() -> None:
     assert seen == ["local"]
 
 
-def test_decorators() -> None:
+def test_levels_decorate_functions_and_coroutines() -> None:
     @linearizable
     def plain() -> str:
         return level()

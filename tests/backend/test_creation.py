@@ -28,7 +28,7 @@ def names(path: str) -> list[tuple[str]]:
 
 
 class TestTestDatabase(TransactionTestCase):
-    def test_it_is_a_file_with_a_log_ahead(self) -> None:
+    def test_the_test_database_is_a_file_in_wal_mode(self) -> None:
         assert Path(connection.settings_dict["NAME"]).is_file()
         assert raw("PRAGMA journal_mode") == [("wal",)]
         assert isinstance(connection.replication.client, InProcessClient)
@@ -108,7 +108,7 @@ class TestFlush(TransactionTestCase):
     def setUp(self) -> None:
         Account.objects.create(name="ada")
 
-    def test_after_a_test_nothing_is_captured(self) -> None:
+    def test_the_flush_after_a_test_captures_nothing(self) -> None:
         ours = connections["default"]
         before = ContentType.objects.create(app_label="shop", model="before")
         assert not flush(reset_sequences=False)
@@ -166,7 +166,7 @@ class TestFreshFile(TransactionTestCase):
             with wrapper.cursor() as cursor, pytest.raises(ClusterUnavailable, match="raftnode"):
                 cursor.execute(sql)
 
-    def test_so_does_a_write_that_would_go_blind(self) -> None:
+    def test_a_blind_write_names_the_command_to_start(self) -> None:
         wrapper = self.wrapper("fresh-4.db")
         wrapper.ensure_connection()
         with pytest.raises(ClusterUnavailable, match="raftnode"):
@@ -191,7 +191,7 @@ class TestFreshFile(TransactionTestCase):
         ):
             wrapper.connect()
 
-    def test_so_is_one_by_migrate_in_one_line(self) -> None:
+    def test_migrate_names_a_missing_folder_in_one_line(self) -> None:
         with mock.patch.dict(connection.settings_dict, NAME="/no-such-folder/a.db"):
             for only_look in (False, True):
                 with pytest.raises(CommandError, match=r"/no-such-folder\. Make it"):

@@ -75,7 +75,7 @@ class TestTurns(TransactionTestCase):
             assert len(self.taken) == turns, exclusive_after
         assert self.balance() == 4
 
-    def test_by_default_after_five(self) -> None:
+    def test_a_turn_is_taken_after_five_conflicts_by_default(self) -> None:
         assert atomic_retry(self.losing(5))() == 6
         assert len(self.taken) == 1
         assert atomic_retry()(self.losing(7))() == 8

@@ -43,7 +43,7 @@ class TestStored(OwnFactories, TransactionTestCase):
         assert stored() == [("sechs ü", "text", 3)]
         assert elsewhere(lambda: raw("SELECT slug FROM backend_tag")) == [("ö",)]
 
-    def test_texts(self) -> None:
+    def test_text_factories_do_not_change_what_is_stored(self) -> None:
         for factory in TEXTS:
             connection.close()
             connection.ensure_connection()
@@ -59,7 +59,7 @@ class TestStored(OwnFactories, TransactionTestCase):
             raw("DELETE FROM backend_account")
             raw("DELETE FROM backend_tag")
 
-    def test_rows(self) -> None:
+    def test_row_factories_do_not_change_what_is_stored(self) -> None:
         connection.ensure_connection()
         for factory in (sqlite3.Row, as_dictionary):
             connection.connection.row_factory = factory
@@ -79,7 +79,7 @@ class TestFetched(OwnFactories, TransactionTestCase):
     def setUp(self) -> None:
         Account.objects.create(name="ada", balance=1)
 
-    def test_texts(self) -> None:
+    def test_the_text_factory_applies_to_fetched_rows(self) -> None:
         connection.connection.text_factory = bytes
         assert raw("SELECT name FROM backend_account") == [(b"ada",)]
         cursor = connection.connection.cursor()
@@ -89,7 +89,7 @@ class TestFetched(OwnFactories, TransactionTestCase):
             chunked.execute("SELECT name FROM backend_account")
             assert chunked.fetchone() == (b"ada",)
 
-    def test_rows(self) -> None:
+    def test_the_row_factory_applies_to_fetched_rows(self) -> None:
         connection.connection.row_factory = sqlite3.Row
         query = "SELECT id, name FROM backend_account"
         assert raw(query)[0]["name"] == "ada"
@@ -109,7 +109,7 @@ class TestFetched(OwnFactories, TransactionTestCase):
             raw("INSERT INTO backend_tag VALUES ('mine')")
         assert elsewhere(Tag.objects.count) == 2
 
-    def test_who_is_changed_is_seen_still(self) -> None:
+    def test_a_row_factory_hides_no_conflict(self) -> None:
         from raftdjango.exceptions import TransactionConflict
 
         connection.connection.row_factory = sqlite3.Row
@@ -120,7 +120,7 @@ class TestFetched(OwnFactories, TransactionTestCase):
 
 
 class TestNested(TestCase):
-    def test_inside_a_test_case(self) -> None:
+    def test_factories_do_not_change_what_a_test_case_stores(self) -> None:
         connection.connection.text_factory = lambda text: text.decode("ascii", "ignore")
         connection.connection.row_factory = as_dictionary
         with transaction.atomic():

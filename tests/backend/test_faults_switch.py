@@ -146,7 +146,7 @@ class Switch:
         assert injection.happened == 3
         assert balance() == 1
 
-    def test_so_does_one_made_of_sql(self) -> None:
+    def test_a_single_raw_statement_runs_again_by_itself(self) -> None:
         with inject(conflict, times=2):
             raw("INSERT INTO backend_tag (slug) VALUES ('a'), ('b')")
         with inject(conflict):
@@ -268,7 +268,7 @@ class TestInTransactionTestCase(Switch, TransactionTestCase):
             tag, created = Tag.objects.get_or_create(slug="new")
         assert (tag.slug, created, injection.happened) == ("new", False, 1)
 
-    def test_each_time(self) -> None:
+    def test_before_runs_ahead_of_each_fault(self) -> None:
         @atomic_retry
         def block() -> None:
             account = Account.objects.get(name="ada")
@@ -299,7 +299,7 @@ class TestInTransactionTestCase(Switch, TransactionTestCase):
         assert elsewhere(other) == "written"
 
 
-def test_it_works_in_test_databases_only(db: None) -> None:
+def test_inject_works_in_test_databases_only(db: None) -> None:
     """There is no switch in what talks to a real node."""
     with (
         pytest.raises(ImproperlyConfigured, match="not a replicated"),
@@ -347,7 +347,7 @@ def test_the_fixture_lasts_to_the_end_of_the_test(
     assert injection.happened == 2
 
 
-def test_and_no_longer(db: Any) -> None:
+def test_the_fixture_does_not_outlast_its_test(db: Any) -> None:
     Account.objects.create(name="ada", balance=0)
     blind()
     assert balance() == 1

@@ -23,7 +23,7 @@ class TestForUpdate(TransactionTestCase):
     def change(self) -> None:
         elsewhere(lambda: Account.objects.filter(name="ada").update(balance=9))
 
-    def test_outside_a_block_it_gives_the_row_and_protects_nothing(self) -> None:
+    def test_select_for_update_outside_a_block_protects_nothing(self) -> None:
         rows = Account.objects.select_for_update().filter(pk=self.ada.pk)
         assert list(rows) == [self.ada]
         with entries() as found, transaction.atomic():
@@ -37,7 +37,7 @@ class TestForUpdate(TransactionTestCase):
             Booking.objects.create(account=self.bob)
         assert kinds(*found) == ["ValidatedRead", "Insert"]
 
-    def test_in_its_place(self) -> None:
+    def test_a_validated_read_keeps_its_place_among_the_writes(self) -> None:
         with entries() as found, transaction.atomic():
             Account.objects.filter(pk=self.ada.pk).update(balance=2)
             self.lock()

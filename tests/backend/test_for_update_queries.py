@@ -69,7 +69,7 @@ def test_the_rows_that_were_read_are_protected_and_no_others(name):
             assert protected() == all_of(*read)
 
 
-def test_who_takes_a_job_that_another_one_took_is_told():
+def test_a_block_that_takes_a_job_that_another_one_took_is_told():
     with pytest.raises(TransactionConflict), transaction.atomic():
         job = for_update()[0]
         elsewhere(lambda: Account.objects.filter(pk=job.pk).update(balance=0))

@@ -38,7 +38,7 @@ class TestDeferred(TransactionTestCase):
             self.write()
         assert elsewhere(lambda: raw("SELECT * FROM child")) == [(1, 1)]
 
-    def test_it_is_not_the_next_transactions(self) -> None:
+    def test_foreign_keys_are_not_deferred_in_the_next_transaction(self) -> None:
         with pytest.raises(IntegrityError), transaction.atomic():
             self.write()
 
@@ -56,7 +56,7 @@ class TestOff(TransactionTestCase):
         with connection.constraint_checks_disabled():
             raw("DELETE FROM backend_booking")
 
-    def test_outside_of_blocks(self) -> None:
+    def test_foreign_keys_can_be_disabled_outside_of_blocks(self) -> None:
         for _ in range(2):  # the second time the pragmas come from the driver's cache
             with pytest.raises(IntegrityError):
                 Booking.objects.create(account_id=-1)

@@ -49,7 +49,7 @@ class TestIndexOfATable(ProjectTriggers):
         Account.objects.all().delete()
         raw("INSERT INTO found (found) VALUES ('integrity-check')")
 
-    def test_in_a_block(self) -> None:
+    def test_a_block_finds_its_own_rows_in_the_index(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="ada lovelace")
             assert raw(SEARCH.format("ada")) == [("ada lovelace",)]
@@ -60,7 +60,7 @@ class TestIndexOfATable(ProjectTriggers):
             Account.objects.update(name="grace")
         assert (found("ada"), found("grace")) == ([], ["grace"])
 
-    def test_commands(self) -> None:
+    def test_maintenance_commands_keep_the_index(self) -> None:
         Account.objects.create(name="ada")
         for command in ("rebuild", "optimize", "integrity-check"):
             raw("INSERT INTO found (found) VALUES (%s)", [command])
@@ -75,13 +75,13 @@ class TestIndexOfATable(ProjectTriggers):
         )
         assert rows_elsewhere(sql) == [("<ada> and <ada>",), ("<ada> once and never again",)]
 
-    def test_flush(self) -> None:
+    def test_flush_empties_the_index(self) -> None:
         Account.objects.create(name="ada")
         connection.ops.execute_sql_flush(['DELETE FROM "backend_account"'])
         assert found("ada") == []
         raw("INSERT INTO found (found) VALUES ('integrity-check')")
 
-    def test_its_own_tables_are_refused(self) -> None:
+    def test_writes_to_shadow_tables_are_refused(self) -> None:
         for sql in ("DELETE FROM found_data", 'UPDATE "found_config" SET v = 1'):
             with pytest.raises(NotReplicable, match=r"found_.*Write that one"):
                 raw(sql)
@@ -127,7 +127,7 @@ class TestInsideOfTestCases(TestCase):
         for sql in TestIndexOfATable.schema:
             raw(sql)
 
-    def test_once(self) -> None:
+    def test_a_test_case_indexes_each_row_once(self) -> None:
         Account.objects.create(name="ada lovelace")
         with transaction.atomic():
             Account.objects.create(name="ada yonath")

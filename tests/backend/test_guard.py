@@ -1,4 +1,4 @@
-"""What would slip past replication is refused, by whichever road it comes."""
+"""What would slip past replication is refused, raw SQL and the driver's methods included."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ class TestCommitIsRefused(TransactionTestCase):
             function()  # type: ignore[operator]
         assert count_elsewhere() == 0
 
-    def test_in_sql(self) -> None:
+    def test_a_commit_in_sql_is_refused(self) -> None:
         for sql in ("COMMIT", "END", " commit transaction", "/* x */ COMMIT", "ROLLBACK"):
             with transaction.atomic():
                 raw(INSERT)
                 self.refused(lambda sql=sql: raw(sql))
                 transaction.set_rollback(True)
 
-    def test_by_the_driver(self) -> None:
+    def test_a_commit_by_the_driver_is_refused(self) -> None:
         with transaction.atomic():
             raw(INSERT)
             self.refused(connection.connection.commit)
@@ -89,7 +89,7 @@ class TestCommitIsRefused(TransactionTestCase):
         finally:
             connection.replication.capture.forbid_changes()
 
-    def test_with_foreign_keys_off(self) -> None:
+    def test_a_commit_with_foreign_keys_off_is_refused(self) -> None:
         """The journal's foreign key does not count then."""
         raw("PRAGMA foreign_keys = OFF")
         driver = connection.connection
@@ -142,7 +142,7 @@ class TestCommitIsRefused(TransactionTestCase):
             raw("INSERT OR ROLLBACK INTO backend_account (name) VALUES (NULL)")
         assert depth() == 0
 
-    def test_executescript(self) -> None:
+    def test_executescript_is_refused(self) -> None:
         with connection.cursor() as cursor, pytest.raises(NotReplicable):
             cursor.executescript(INSERT)
         assert count_elsewhere() == 0
@@ -187,10 +187,10 @@ class TestRefused(TransactionTestCase):
         self.assert_refused("DROP TABLE raftdjango_key", "raftdjango_key")
         self.assert_refused("DELETE FROM temp.raftdjango_journal")
 
-    def test_temporary_tables(self) -> None:
+    def test_temporary_tables_are_refused(self) -> None:
         self.assert_refused("CREATE TEMP TABLE mine (id INTEGER PRIMARY KEY)", "temporary")
 
-    def test_virtual_tables(self) -> None:
+    def test_virtual_tables_are_refused(self) -> None:
         self.assert_refused("CREATE VIRTUAL TABLE sizes USING dbstat", "dbstat")
         self.assert_refused("CREATE VIRTUAL TABLE boxes USING rtree (id, a, b)", '"rtree"')
 
@@ -238,7 +238,7 @@ class TestNotReplicableTables(TransactionTestCase):
         with pytest.raises(NotReplicable, match=match), transaction.atomic():
             raw(sql)
 
-    def test_without_a_primary_key(self) -> None:
+    def test_a_write_to_a_table_without_a_primary_key_is_refused(self) -> None:
         self.make("CREATE TABLE keyless (value)")
         try:
             self.refused("INSERT INTO keyless VALUES (1)", '"keyless" has no primary key')
@@ -269,7 +269,7 @@ class TestNotReplicableTables(TransactionTestCase):
         finally:
             self.make("DROP TABLE keyed")
 
-    def test_view(self) -> None:
+    def test_a_write_to_a_view_is_refused(self) -> None:
         self.make("CREATE VIEW seen AS SELECT * FROM backend_account")
         try:
             with pytest.raises(DatabaseError):

@@ -46,10 +46,10 @@ class TestTakenAway(TransactionTestCase):
         assert elsewhere(lambda: Account.objects.get(name="ada").balance) == before + 2
         return result
 
-    def test_statement(self) -> None:
+    def test_a_block_survives_an_interrupted_statement(self) -> None:
         assert self.goes_on("UPDATE", lambda: Account.objects.update(name="ada")) == 1
 
-    def test_read(self) -> None:
+    def test_a_block_survives_an_interrupted_read(self) -> None:
         assert self.goes_on("count", lambda: Account.objects.count()) == 1
 
     def test_statement_that_is_logged(self) -> None:
@@ -63,10 +63,10 @@ class TestTakenAway(TransactionTestCase):
         assert not met
         assert "'o''hara'" in queries[0]["sql"]
 
-    def test_iterator(self) -> None:
+    def test_a_block_survives_an_interrupted_iterator(self) -> None:
         assert len(self.goes_on("SELECT", lambda: list(Account.objects.iterator()))) == 1
 
-    def test_savepoint(self) -> None:
+    def test_a_block_survives_an_interrupted_savepoint(self) -> None:
         def undone() -> None:
             savepoint = connection.savepoint()
             Account.objects.create(name="bob")
@@ -110,7 +110,7 @@ class TestTakenAway(TransactionTestCase):
             Account.objects.create(name="bob")
         assert Account.objects.filter(name="bob").exists()
 
-    def test_commit(self) -> None:
+    def test_a_block_survives_an_interrupted_commit(self) -> None:
         with given_way_at(JOURNAL_IS_READ) as met, transaction.atomic():
             lock_to_write()
             Account.objects.create(name="bob")
@@ -118,7 +118,7 @@ class TestTakenAway(TransactionTestCase):
         assert met
         assert Account.objects.count() == 3
 
-    def test_schema_statement(self) -> None:
+    def test_a_block_survives_an_interrupted_schema_statement(self) -> None:
         for part in ("DROP TRIGGER", "CREATE TABLE", "INSERT INTO temp.raftdjango_journal"):
             self.goes_on(part, lambda: raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)"))
             assert "fresh" in connection.introspection.table_names()
@@ -178,7 +178,7 @@ class TestKeys(TransactionTestCase):
     def setUp(self) -> None:
         Account.objects.create(name="ada")
 
-    def test_probe(self) -> None:
+    def test_a_block_survives_an_interrupted_key_probe(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="bob")
             with given_way_at("SELECT max(") as met:
@@ -186,7 +186,7 @@ class TestKeys(TransactionTestCase):
             assert met
         assert Account.objects.count() == 3
 
-    def test_highest_key(self) -> None:
+    def test_a_block_survives_an_interrupted_read_of_the_highest_key(self) -> None:
         client = connection.replication.client
 
         def none_to_be_had(*args: object, **kwargs: object) -> range:

@@ -20,7 +20,7 @@ from tests.backend.models import Account
 
 
 def place(name: str = "report", lease_s: float = 15.0) -> HeldLock:
-    """A place in the line that nobody renews."""
+    """A place in the line that no process renews."""
     held = HeldLock(name, using="default", lease_s=lease_s)
     held.join()
     return held
@@ -49,7 +49,7 @@ class TestLine(TransactionTestCase):
         with lock("report"), lock("mail", timeout=0):
             pass
 
-    def test_without_waiting(self) -> None:
+    def test_a_zero_timeout_fails_without_writing(self) -> None:
         with lock("report"):
             before = NamedLock.objects.get().last_token
             with pytest.raises(LockNotAcquired, match="'report'"), lock("report", timeout=0):
@@ -58,7 +58,7 @@ class TestLine(TransactionTestCase):
         with lock("report", timeout=0):
             pass
 
-    def test_who_gives_up_leaves_the_line(self) -> None:
+    def test_a_process_that_gives_up_leaves_the_line(self) -> None:
         with lock("report"):
             with pytest.raises(LockNotAcquired), lock("report", timeout=0.1):
                 pytest.fail("two have the lock")
@@ -86,7 +86,7 @@ class TestLine(TransactionTestCase):
             with pytest.raises(LockNotAcquired), lock("report", timeout=0.1):
                 pytest.fail("the lease ended under its holder")
 
-    def test_a_renewal_beats_who_saw_the_old_lease(self) -> None:
+    def test_a_renewal_beats_a_process_that_saw_the_old_lease(self) -> None:
         first = place()
         LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
         second = place()
@@ -96,7 +96,7 @@ class TestLine(TransactionTestCase):
         assert not second.is_first()
         assert first.is_first()
 
-    def test_the_decorator(self) -> None:
+    def test_the_decorator_takes_the_lock_for_each_call(self) -> None:
         held: list[int] = []
 
         @lock("report")
@@ -121,7 +121,7 @@ class TestLine(TransactionTestCase):
         with lock("report") as after:
             assert after.token > before.token
 
-    def test_not_inside_a_block(self) -> None:
+    def test_a_lock_cannot_be_taken_inside_a_block(self) -> None:
         with transaction.atomic():
             with pytest.raises(transaction.TransactionManagementError, match="Take the lock first"):
                 with lock("report"):
@@ -133,7 +133,7 @@ class TestLine(TransactionTestCase):
 
 
 class TestConfirm(TransactionTestCase):
-    def test_a_block_of_who_lost_the_lock_writes_nothing(self) -> None:
+    def test_a_block_that_lost_the_lock_writes_nothing(self) -> None:
         old = place(lease_s=0.0)
         time.sleep(0.01)
         with lock("report"):
@@ -187,14 +187,14 @@ class TestConfirm(TransactionTestCase):
 class TestInATest(TestCase):
     """Under Django's `TestCase`, whose transaction no other thread can write to."""
 
-    def test_lock(self) -> None:
+    def test_a_lock_works_inside_a_test_case(self) -> None:
         with lock("report"):
             Account.objects.create(name="ada")
         assert not LockPlace.objects.exists()
 
 
 class TestLeaderOnly(TransactionTestCase):
-    def test_on_the_leader_and_elsewhere(self) -> None:
+    def test_leader_only_runs_on_the_leader_and_returns_none_elsewhere(self) -> None:
         @leader_only
         def job(number: int) -> int:
             return number

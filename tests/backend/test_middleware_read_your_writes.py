@@ -82,7 +82,7 @@ def test_a_response_to_a_read_says_nothing(node: Node) -> None:
 
 @committed
 @pytest.mark.parametrize("way", ["token", "cookie"])
-def test_who_brings_it_back_sees_what_was_written(node: Node, way: str) -> None:
+def test_a_client_that_returns_the_position_sees_what_was_written(node: Node, way: str) -> None:
     assert answer(reads).content == b"0"
     assert answer(reads, **{way: token_of(applied_index() + 1)}).content == b"7"
     assert len(node.asked) == 1
@@ -164,7 +164,7 @@ def test_a_machine_that_does_not_catch_up_answers_503(node: Node) -> None:
 
 
 @committed
-def test_it_may_speak_of_reads_too(node: Node) -> None:
+def test_the_middleware_can_send_the_position_of_reads(node: Node) -> None:
     class Always(ReadYourWritesMiddleware):
         always = True
 
@@ -174,7 +174,7 @@ def test_it_may_speak_of_reads_too(node: Node) -> None:
 
 
 @committed
-def test_it_may_do_without_a_cookie(node: Node) -> None:
+def test_the_middleware_works_without_a_cookie(node: Node) -> None:
     class Api(ReadYourWritesMiddleware):
         cookie_name = None
 

@@ -66,7 +66,7 @@ class TestLock(TransactionTestCase):
         call_command("migrate", check_unapplied=True, verbosity=0)
         assert raw("SELECT applied_index FROM raftdjango_state") == before
 
-    def test_without_a_raftnode(self) -> None:
+    def test_migrate_without_a_raftnode_fails_in_one_line(self) -> None:
         """The operator gets one line, not a traceback."""
 
         def refuse(lock: HeldLock) -> bool:
@@ -127,7 +127,7 @@ class TestLock(TransactionTestCase):
         worked = [output for output in outputs if "Applying sessions.0001_initial... OK" in output]
         assert len(worked) == 1
 
-    def test_who_waits_is_told_for_whom(self) -> None:
+    def test_a_waiting_migrate_names_the_locks_holder(self) -> None:
         other, told = HeldLock(connection.replication), []
         assert other.take()
 
@@ -218,17 +218,17 @@ class TestLost(TransactionTestCase):
             call_command("migrate", "sessions", verbosity=0, stderr=said)
         return said.getvalue()
 
-    def test_it_runs_again(self) -> None:
+    def test_a_conflicting_migration_runs_again(self) -> None:
         with self.losing(2):
             assert self.migrate().count("nothing was written, trying again") == 2
         assert Tag.objects.count() == 2
 
-    def test_not_for_ever(self) -> None:
+    def test_migrate_gives_up_after_three_conflicts(self) -> None:
         with self.losing(3), pytest.raises(CommandError, match="Run migrate again"):
             self.migrate()
         assert not Tag.objects.exists()
 
-    def test_not_where_some_of_it_is_done(self) -> None:
+    def test_a_partly_committed_migration_does_not_run_again(self) -> None:
         with self.losing(1, first=1), pytest.raises(CommandError, match="atomic = False"):
             self.migrate(atomic=False)
         assert Tag.objects.get().slug == "first"

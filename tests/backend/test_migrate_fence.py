@@ -131,7 +131,7 @@ class TestFence(TransactionTestCase):
             self.lose(2, by=self.have_the_lock_for_a_while)
         assert raw(RECORDED) == [(0,)]
 
-    def test_a_fake(self) -> None:
+    def test_a_fake_migration_is_fenced_too(self) -> None:
         self.lose(1, fake=True)
         assert raw(RECORDED) == [(1,)]
 

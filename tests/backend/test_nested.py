@@ -46,7 +46,7 @@ class TestNested(TestCase):
                 Account.objects.create(name="carl")
         assert self.kinds() == [["Insert", "Insert"]]
 
-    def test_rolled_back(self) -> None:
+    def test_a_rolled_back_block_makes_no_entry(self) -> None:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
             Account.objects.create(name="bob")
             1 / 0
@@ -62,7 +62,7 @@ class TestNested(TestCase):
         assert Account.objects.count() == 3
         assert self.kinds() == [["Insert", "Insert"]]
 
-    def test_at_the_end_of_the_test(self) -> None:
+    def test_a_block_without_a_savepoint_is_applied_at_the_end_of_the_test(self) -> None:
         with transaction.atomic(savepoint=False):
             Account.objects.create(name="bob")
             Account.objects.create(name="carl")
@@ -106,13 +106,13 @@ class TestNested(TestCase):
         transaction.savepoint_commit(savepoint)
         assert self.kinds() == [["Insert", "Insert"]]
 
-    def test_for_update(self) -> None:
+    def test_select_for_update_is_validated_in_a_test_case(self) -> None:
         with transaction.atomic():
             Account.objects.select_for_update().get()
             Tag.objects.create(slug="x")
         assert self.kinds() == [["ValidatedRead", "Insert"]]
 
-    def test_schema_changes(self) -> None:
+    def test_schema_changes_make_entries_in_a_test_case(self) -> None:
         raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)")
         raw("INSERT INTO fresh VALUES (1)")
         raw("ALTER TABLE fresh ADD COLUMN a")
@@ -148,7 +148,7 @@ class TestNested(TestCase):
 
 
 class TestOnlyReads(TestCase):
-    def test_blocks(self) -> None:
+    def test_read_only_blocks_need_no_rollback(self) -> None:
         for _ in range(2):
             with transaction.atomic():
                 assert not Account.objects.exists()

@@ -14,13 +14,13 @@ TWICE = "INSERT OR ROLLBACK INTO backend_account (name, balance) VALUES ('ada', 
 
 
 class TestOrRollback(TransactionTestCase):
-    def test_outside_of_a_block_it_is_not_repeated(self) -> None:
+    def test_or_rollback_outside_of_a_block_is_not_repeated(self) -> None:
         with entries() as found, pytest.raises(IntegrityError, match="UNIQUE"):
             raw(TWICE)
         assert not found
         Account.objects.create(name="ada")
 
-    def test_in_a_block(self) -> None:
+    def test_or_rollback_undoes_the_block_without_a_conflict(self) -> None:
         with pytest.raises(IntegrityError, match="UNIQUE") as caught, transaction.atomic():
             Account.objects.create(name="undone")
             raw(TWICE)

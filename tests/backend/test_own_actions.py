@@ -18,7 +18,7 @@ from tests.backend.helpers import elsewhere, entries, kinds, raw
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-# In verify mode the applier compares the tables with the speculation's.
+# In verify mode the applier compares the tables with the local transaction's.
 
 ACTIONS = ["CASCADE", "SET NULL", "SET DEFAULT"]
 TABLES = 3
@@ -45,7 +45,7 @@ class TestSelfReference(TransactionTestCase):
     def setUp(self) -> None:
         self.addCleanup(drop)
 
-    def test_it_changes_its_key(self) -> None:
+    def test_a_self_referencing_row_can_change_its_key(self) -> None:
         expected = {"CASCADE": 15, "SET NULL": None, "SET DEFAULT": 7}
         for action, parent in expected.items():
             drop()
@@ -93,7 +93,7 @@ class TestSelfReference(TransactionTestCase):
 
 
 class TestNested(TestCase):
-    def test_inside_a_test_case(self) -> None:
+    def test_a_self_reference_follows_its_key_inside_a_test_case(self) -> None:
         """Where SQLite's own actions are on when it is applied."""
         make(
             "CREATE TABLE own0 (id INTEGER PRIMARY KEY,"
@@ -152,7 +152,7 @@ def failure(work: Callable[[], Any]) -> type[Exception] | None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", range(12))
-def test_as_stock_sqlite(seed: int, request: pytest.FixtureRequest) -> None:
+def test_foreign_key_actions_match_stock_sqlite(seed: int, request: pytest.FixtureRequest) -> None:
     request.addfinalizer(drop)
     rng = random.Random(seed)
     for _ in range(6):

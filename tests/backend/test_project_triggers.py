@@ -69,7 +69,7 @@ class TestAudit(ProjectTriggers):
         assert raw("SELECT name FROM audit") == [("ada",)]
         assert rows_elsewhere("SELECT * FROM audit") == raw("SELECT * FROM audit")
 
-    def test_in_a_block(self) -> None:
+    def test_an_audit_trigger_fires_once_per_row_in_a_block(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="ada")
             assert raw("SELECT name FROM audit") == [("ada",)]
@@ -78,7 +78,7 @@ class TestAudit(ProjectTriggers):
 
 
 class TestUpdatedAt(ProjectTriggers):
-    """The trigger that everybody writes: it changes the row that has it fire."""
+    """A common trigger: it changes the row that fires it."""
 
     schema = (
         "CREATE TRIGGER touched AFTER UPDATE ON backend_account FOR EACH ROW WHEN NEW.balance > 0 -- some"
@@ -101,7 +101,7 @@ class TestUpdatedAt(ProjectTriggers):
         Account.objects.update(balance=0)
         assert self.name() == "ada!!"
 
-    def test_in_a_block(self) -> None:
+    def test_a_block_sees_what_a_trigger_changed_in_its_row(self) -> None:
         with transaction.atomic():
             self.account.balance = 5
             self.account.save()
@@ -117,7 +117,7 @@ class TestUpdatedAt(ProjectTriggers):
         Account.objects.update(balance=8)
         assert self.name() == "ada!"
 
-    def test_without_triggers_again(self) -> None:
+    def test_a_dropped_trigger_no_longer_fires(self) -> None:
         Account.objects.update(balance=1)
         raw("DROP TRIGGER touched")
         raw("REPLACE INTO backend_account (id, name, balance) VALUES (%s, 'ada!', 7)", [far_key()])
@@ -131,7 +131,7 @@ class TestChecks(ProjectTriggers):
         " BEGIN SELECT RAISE(ABORT, 'booked out'); END",
     )
 
-    def test_on_this_machine(self) -> None:
+    def test_a_checking_trigger_refuses_rows_on_this_machine(self) -> None:
         account = Account.objects.create(name="ada")
         Booking.objects.create(account=account)
         Booking.objects.create(account=account)
@@ -142,7 +142,7 @@ class TestChecks(ProjectTriggers):
                 Booking.objects.create(account=account)
         assert Booking.objects.count() == 2
 
-    def test_at_its_place_in_the_log(self) -> None:
+    def test_a_checking_trigger_fires_at_its_place_in_the_log(self) -> None:
         """The trigger sees rows that the worker could not see yet."""
         account = Account.objects.create(name="ada")
 
@@ -168,7 +168,7 @@ class TestConsequences(ProjectTriggers):
         "INSERT INTO child VALUES (1, 1), (2, 1), (3, 2)",
     )
 
-    def test_of_a_cascade(self) -> None:
+    def test_a_cascade_fires_triggers(self) -> None:
         class Parent(models.Model):
             class Meta:
                 app_label, db_table, managed = "backend", "parent", False
@@ -201,7 +201,7 @@ class TestSchemaChanges(ProjectTriggers):
         Account.objects.create(name="ada")
         assert rows_elsewhere("SELECT who FROM log") == [("ada",)]
 
-    def test_one_that_is_made_in_the_block_that_writes(self) -> None:
+    def test_a_trigger_fires_in_the_block_that_creates_it(self) -> None:
         with transaction.atomic():
             raw("DROP TRIGGER audited")
             Account.objects.create(name="ada")
@@ -261,7 +261,7 @@ class TestInsideOfTestCases(TestCase):
         for sql in AUDIT:
             raw(sql)
 
-    def test_once(self) -> None:
+    def test_a_trigger_fires_once_in_a_test_case(self) -> None:
         Account.objects.create(name="ada")
         with transaction.atomic():
             Account.objects.create(name="bob")
@@ -408,7 +408,7 @@ def execute_in_savepoint(stock: sqlite3.Connection, sql: str) -> None:
 class TestAsStockSqlite(ProjectTriggers):
     """Random triggers and random writes, alone and in blocks."""
 
-    def test_all_kinds(self) -> None:
+    def test_all_kinds_of_triggers_match_stock_sqlite(self) -> None:
         for seed in range(12):
             rng = random.Random(seed)
             with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock:

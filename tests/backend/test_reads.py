@@ -36,7 +36,7 @@ class TestBuffered(TransactionTestCase):
         with pytest.raises(DatabaseError):
             cursor.fetchone()
 
-    def test_closed_cursor(self) -> None:
+    def test_a_closed_cursor_cannot_fetch(self) -> None:
         cursor = connection.cursor()
         cursor.execute("SELECT 1")
         cursor.close()
@@ -56,14 +56,14 @@ class TestIterator(TransactionTestCase):
             # So are they by another iteration.
             assert next(Account.objects.filter(pk=account.pk).iterator()).balance == 5
 
-    def test_it_does_not_hold_the_connections_snapshot(self) -> None:
+    def test_an_iterator_does_not_hold_the_connections_snapshot(self) -> None:
         rows = Account.objects.order_by("name").iterator(chunk_size=2)
         next(rows)
         elsewhere(lambda: Account.objects.create(name="new"))
         assert Account.objects.filter(name="new").exists()
         assert len(list(rows)) == 9
 
-    def test_its_connection_cannot_write(self) -> None:
+    def test_an_iterators_connection_cannot_write(self) -> None:
         with connection.chunked_cursor() as cursor, pytest.raises(DatabaseError):
             cursor.execute("DELETE FROM backend_account")
 
@@ -78,12 +78,12 @@ class TestIterator(TransactionTestCase):
         running.close()
         assert connection._chunk_pool._idle == []
 
-    def test_in_a_block_it_reads_the_blocks_own_rows(self) -> None:
+    def test_an_iterator_reads_its_blocks_own_rows(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="mine")
             assert len(list(Account.objects.iterator(chunk_size=3))) == 11
 
-    def test_in_a_block_many_rows_go_to_a_file(self) -> None:
+    def test_an_iterator_in_a_block_spills_many_rows_to_a_file(self) -> None:
         with pytest.MonkeyPatch.context() as patch, transaction.atomic():
             patch.setattr(chunks, "ROWS_IN_MEMORY_MAX", 3)
             Account.objects.create(name="mine")
@@ -95,7 +95,7 @@ class TestIterator(TransactionTestCase):
                 assert cursor.fetchmany(2) == [("001",), ("002",)]
                 assert len(cursor.fetchall()) == 8
 
-    def test_in_a_block_it_is_one_of_the_reads_that_must_hold(self) -> None:
+    def test_an_iterator_in_a_block_is_a_read_that_must_hold(self) -> None:
         from raftdjango.exceptions import TransactionConflict
 
         for rows_in_memory in (3, 1000):
@@ -113,7 +113,7 @@ class TestIterator(TransactionTestCase):
 
 
 class TestIteratorInATestCase(TestCase):
-    def test_it_reads_the_tests_own_rows(self) -> None:
+    def test_an_iterator_reads_the_tests_own_rows(self) -> None:
         Account.objects.create(name="mine")
         assert [account.name for account in Account.objects.iterator()] == ["mine"]
 

@@ -197,7 +197,7 @@ class TestAppeared(TransactionTestCase):
             raw("UPDATE backend_account SET balance = balance - 10 WHERE name = 'ada'")
         assert Account.objects.get(name="ada").balance == 0
 
-    def test_serializable(self) -> None:
+    def test_a_row_that_appeared_makes_a_serializable_block_conflict(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(recorder, "REPEAT_S_MAX", -1.0)
             with pytest.raises(TransactionConflict), serializable():

@@ -362,7 +362,7 @@ def after(*others: Step) -> Step:
 @example(([("set_where", 0, 2, True), after(("set", 1, 0)), ("bump", 0)], []), *ORDINARY)
 @example(([("add_raw", 2, 0), after(("drop", 1), ("add", 1, 1)), ("book_last",)], []), *ORDINARY)
 @example(([("add_several", "OR IGNORE", 1), AWAY], []), *ORDINARY)
-def test_it_is_as_if_they_had_run_one_by_one(claims, appeared, plan, isolation, granted):
+def test_replayed_blocks_equal_a_serial_run(claims, appeared, plan, isolation, granted):
     claims[:] = [granted]
     appeared.clear()
     for alias in ("default", "plain"):

@@ -105,7 +105,7 @@ def test_attempts_below_one_are_refused() -> None:
         atomic_retry(attempts=0)
 
 
-def test_it_decorates_with_and_without_arguments() -> None:
+def test_atomic_retry_decorates_with_and_without_arguments() -> None:
     @atomic_retry
     def bare(value: int) -> int:
         """Bare."""
@@ -150,7 +150,7 @@ def test_the_function_runs_in_an_atomic_block_and_hooks_run_once_after_it() -> N
 
 
 def test_a_conflict_that_was_swallowed_inside_is_still_one() -> None:
-    """As a doomed block raises it again at its end."""
+    """As an aborted block raises it again at its end."""
     runs = 0
 
     @retry
@@ -165,7 +165,7 @@ def test_a_conflict_that_was_swallowed_inside_is_still_one() -> None:
     assert swallow() == 2
 
 
-def test_it_is_never_a_context_manager() -> None:
+def test_atomic_retry_is_never_a_context_manager() -> None:
     with (
         pytest.raises(TypeError, match="cannot be run again"),
         atomic_retry(using="plain"),  # type: ignore[attr-defined]
@@ -203,7 +203,7 @@ def test_a_function_that_returns_a_coroutine_is_refused_and_rolled_back() -> Non
     assert names() == []
 
 
-def test_it_refuses_to_run_inside_another_block() -> None:
+def test_atomic_retry_refuses_to_run_inside_another_block() -> None:
     run = retry(losing(0))
     with (
         transaction.atomic(using="plain"),
@@ -225,7 +225,7 @@ def test_inside_a_test_case_of_django_it_runs() -> None:
     assert retry(losing(1))() == 2
 
 
-def test_it_refuses_without_autocommit() -> None:
+def test_atomic_retry_refuses_without_autocommit() -> None:
     connection = connections["plain"]
     connection.set_autocommit(False)
     try:

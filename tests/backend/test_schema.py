@@ -104,7 +104,7 @@ class TestMigration(TransactionTestCase):
         migrate(Made)
         assert len(self.things()) == 3
 
-    def test_not_atomic_is_one_entry_per_statement(self) -> None:
+    def test_a_non_atomic_migration_is_one_entry_per_statement(self) -> None:
         class Loose(migrations.Migration):
             atomic = False
             operations = [

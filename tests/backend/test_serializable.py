@@ -243,7 +243,7 @@ def test_write_skew():
 
 
 @pytest.mark.parametrize("isolation", [transaction.atomic, serializable])
-def test_phantoms(isolation):
+def test_only_serializable_prevents_phantoms(isolation):
     def reserve(key: int) -> Entry | None:
         def block() -> None:
             with isolation():

@@ -155,7 +155,7 @@ def overlap(plan: list[tuple[list[Step], int]], isolation: Any) -> list[tuple[li
 
 @settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.tuples(blocks, st.integers(0, 2)), min_size=2, max_size=6))
-def test_it_is_as_if_they_had_run_one_by_one(plan):
+def test_serializable_blocks_equal_a_serial_run(plan):
     begin_anew()
     committed = overlap(plan, serializable)
     after = contents()

@@ -198,7 +198,7 @@ def test_a_block_that_wrote_nothing_needs_no_entry():
     assert made == []
 
 
-def test_its_reads_move_on_with_its_snapshot():
+def test_a_serializable_blocks_reads_move_on_with_its_snapshot():
     """Others commit between its first read and its first write, elsewhere."""
     booked = []
 
@@ -255,7 +255,7 @@ def test_a_block_that_gave_way():
     assert Tag.objects.filter(slug="x").exists()
 
 
-def test_it_is_rolled_back_as_any_block_is():
+def test_a_serializable_block_is_rolled_back_as_any_block_is():
     with pytest.raises(ZeroDivisionError), serializable():
         Tag.objects.create(slug="x")
         raise ZeroDivisionError
@@ -266,7 +266,7 @@ def test_it_is_rolled_back_as_any_block_is():
     assert [each.reads for each in made] == [None]
 
 
-def test_its_hooks_are_not_part_of_it():
+def test_a_serializable_blocks_hooks_are_not_part_of_it():
     with entries() as made:
         with serializable():
             Account.objects.filter(balance=1).count()
@@ -305,7 +305,7 @@ def test_only_the_outermost_block_can_be_one():
         transaction.set_autocommit(True)
 
 
-def test_as_a_decorator():
+def test_serializable_works_as_a_decorator():
     @serializable
     def one(slug: str) -> str:
         Tag.objects.create(slug=slug)
@@ -345,7 +345,7 @@ def test_a_database_that_is_not_replicated(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_inside_a_testcase():
+def test_serializable_works_inside_a_testcase():
     made = []
     original = connection.replication.client.propose_nested
 

@@ -1,4 +1,4 @@
-"""The first things anybody does."""
+"""The most common operations of the ORM."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Everyday:
         account.delete()
         assert not Account.objects.exists()
 
-    def test_atomic(self) -> None:
+    def test_a_block_commits_related_rows(self) -> None:
         with transaction.atomic():
             account = Account.objects.create(name="ada")
             Booking.objects.create(account=account, amount=5)
@@ -28,7 +28,7 @@ class Everyday:
         assert list(Booking.objects.values_list("account__name", "amount")) == [("ada", 5)]
         assert list(tag.accounts.all()) == [account]
 
-    def test_rolled_back(self) -> None:
+    def test_a_rolled_back_block_writes_nothing(self) -> None:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
             Account.objects.create(name="ada")
             1 / 0
@@ -42,7 +42,7 @@ class Everyday:
                 1 / 0
         assert list(Account.objects.values_list("name", flat=True)) == ["ada"]
 
-    def test_raw(self) -> None:
+    def test_raw_sql_writes_rows(self) -> None:
         with connection.cursor() as cursor:
             cursor.execute("INSERT INTO backend_account (name, balance) VALUES (%s, 1)", ["ada"])
             cursor.execute("UPDATE backend_account SET balance = balance + 1")

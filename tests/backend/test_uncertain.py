@@ -69,7 +69,7 @@ class Doubts:
                 Tag.objects.create(slug="as is this")
         return caught.value
 
-    def test_it_can_be_resolved_wherever_it_came(self) -> None:
+    def test_an_uncertain_commit_can_be_resolved_wherever_its_error_is_sent(self) -> None:
         for applied in (True, False):
             error = self.caught(applied=applied)
             assert "may or may not" in str(error)
@@ -85,7 +85,7 @@ class TestInTestCase(Doubts, TestCase):
 
 
 class TestOutside(Doubts, TransactionTestCase):
-    def test_by_others(self) -> None:
+    def test_another_connection_can_resolve_a_token(self) -> None:
         token = self.caught(applied=True).token
         assert elsewhere(lambda: resolve(token)) is True
 

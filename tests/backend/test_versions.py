@@ -22,7 +22,7 @@ from django.db.backends.base.creation import BaseDatabaseCreation
 def test_create_test_db_passes_on_what_it_is_given_and_no_more(
     args: tuple[Any, ...], kwargs: dict[str, Any], kept: bool
 ) -> None:
-    """`serialize` is deprecated in 6.1: who does not give it must not be told so."""
+    """`serialize` is deprecated in 6.1: a caller that omits it gets no warning."""
     made = type(connection.creation)(connection)
     with mock.patch.object(
         BaseDatabaseCreation, "create_test_db", autospec=True, return_value="name"

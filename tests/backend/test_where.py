@@ -137,7 +137,7 @@ condition = st.recursive(
     condition,
     st.fixed_dictionaries({}, optional=values),
 )
-def test_it_does_what_executing_it_does(
+def test_a_replicated_condition_equals_executing_the_statement(
     proposed: list[list[str]], rows: list[dict[str, Any]], where: Q, changes: dict[str, Any]
 ) -> None:
     ALL.all().delete()

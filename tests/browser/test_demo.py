@@ -52,7 +52,7 @@ def test_list_and_footer_on_every_node(demo: Demo, new_page: NewPage, picture: P
     picture(page, "events")
 
 
-def test_search(demo: Demo, new_page: NewPage, picture: Picture) -> None:
+def test_search_finds_events_and_cities(demo: Demo, new_page: NewPage, picture: Picture) -> None:
     page = new_page()
     page.goto(demo.url("n2"))
     page.fill("[name=q]", "cello")

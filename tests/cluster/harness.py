@@ -47,7 +47,7 @@ def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = PATIE
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on now."""
+    """Ports that no process listens on now."""
     sockets = [socket.socket() for _ in range(count)]
     try:
         for sock in sockets:

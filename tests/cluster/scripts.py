@@ -137,9 +137,9 @@ def tour(prefix: str) -> None:
     account.refresh_from_db()
     account.balance *= 2
     account.save()
-    doomed = Account.objects.create(name=f"{prefix}-doomed")
-    Note.objects.create(account=doomed, text="goes with it")
-    doomed.delete()
+    deleted = Account.objects.create(name=f"{prefix}-doomed")
+    Note.objects.create(account=deleted, text="goes with it")
+    deleted.delete()
     upserts = [Tag(name=f"{prefix}-upsert"), Tag(name=f"{prefix}-4!")]
     Tag.objects.bulk_create(
         upserts, update_conflicts=True, unique_fields=["name"], update_fields=["name"]
@@ -185,7 +185,7 @@ def four_tables(name: str) -> list[int]:
 
 
 def many_after_one(name: str, rows: int) -> None:
-    """A block that needs more keys than anybody has at hand, when it has written already."""
+    """A block that needs more keys than have been leased, when it has written already."""
     with transaction.atomic():
         account = Account.objects.create(name=name)
         Note.objects.bulk_create(Note(account=account, text=str(n)) for n in range(rows))

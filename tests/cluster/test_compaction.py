@@ -102,7 +102,7 @@ def test_a_member_that_was_away_for_long(cluster: Cluster, tmp_path: Path) -> No
     for name in ("n1", "n2"):
         wait_until(
             lambda name=name: status(cluster, name)["log_held_up_by"] == ["n3"],
-            f"{name} to say who holds up the log",
+            f"{name} to name the member that holds up the log",
         )
         assert status(cluster, name)["log_first_index"] == 1
     said = cluster.manage("n1", "raftctl", "status").stdout

@@ -90,7 +90,7 @@ def test_while_leaders_are_lost_no_read_misses_what_was_told_before(
         assert [pair for pair in seen if pair[1] < pair[0]] == []
 
 
-def test_a_user_who_goes_from_node_to_node_sees_what_he_wrote(cluster: Cluster) -> None:
+def test_users_see_their_own_writes_on_every_node(cluster: Cluster) -> None:
     workers = {name: cluster.worker(name) for name in cluster.names}
     token = ""
     for turn in range(30):

@@ -1,4 +1,4 @@
-"""Writers of all nodes after the same rows: everybody gets through, and nothing is lost."""
+"""Writers of all nodes compete for the same rows: every writer commits, and nothing is lost."""
 
 from __future__ import annotations
 

@@ -147,7 +147,7 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
         lambda: not list(cluster.folder.glob("*/raft/default/given/*.sqlite3")),
         "the files to be removed",
     )
-    # The log goes on from there: whoever begins anew needs the file no more.
+    # The log goes on from there: a new node no longer needs the file.
     cluster.kill()
     cluster.start()
     cluster.leader()

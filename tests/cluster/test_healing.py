@@ -27,7 +27,7 @@ def test_a_node_that_differs_makes_itself_whole(tmp_path: Path) -> None:
         worker.call("create_item", "row", 1)
         cluster.assert_equal()
 
-        # Nobody sees that, and no entry comes: the next comparison tells.
+        # No node notices that, and no entry comes: the next comparison tells.
         cluster.stop(victim)
         change(cluster, victim, 7)
         cluster.start(victim)

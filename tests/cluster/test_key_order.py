@@ -1,4 +1,4 @@
-"""A row that was created later has the higher key: who asks for rows behind the last one misses none."""
+"""A row that was created later has the higher key: polling for higher keys misses no row."""
 
 from __future__ import annotations
 

@@ -11,8 +11,8 @@ from tests.cluster.harness import PATIENCE_S, Cluster, wait_until
 MIB = 1024 * 1024
 
 
-def test_the_largest_entry_holds_nobody_up(bare_cluster: Cluster, tmp_path: Path) -> None:
-    """60 MiB are on their way while others write, and nobody takes the leader for dead meanwhile."""
+def test_the_largest_entry_holds_no_writer_up(bare_cluster: Cluster, tmp_path: Path) -> None:
+    """60 MiB are on their way while others write, and no node takes the leader for dead meanwhile."""
     cluster = bare_cluster
     # Behind it in the log others wait for it, and so does its own node's applier: how long that takes
     # where a dozen busy processes share a processor is not the matter here.

@@ -1,4 +1,4 @@
-"""An operator changes who belongs to a cluster, while workers write and no write fails."""
+"""An operator changes a cluster's members, while workers write and no write fails."""
 
 from __future__ import annotations
 

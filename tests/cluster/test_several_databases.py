@@ -109,7 +109,7 @@ def test_the_second_loses_and_nothing_is_done_twice(cluster: Cluster, tmp_path: 
 
 
 def test_requests_of_one_machine_at_once(cluster: Cluster) -> None:
-    """Who commits his first block has other databases locked still, and must not be waited for meanwhile."""
+    """A worker that commits its first block still locks other databases, and must not be waited for."""
     one = cluster.followers()[0]
     workers = [cluster.worker(one) for _ in range(3)]
     for number, worker in enumerate(workers):

@@ -55,7 +55,7 @@ def migrate_everywhere_at_once(cluster: Cluster, *arguments: str) -> None:
 
 @contextmanager
 def writers(cluster: Cluster, folder: Path) -> Iterator[None]:
-    """Workers on two nodes that write meanwhile, of whom none may fail."""
+    """Workers on two nodes that write meanwhile; none may fail."""
     stop = folder / "stop"
     workers = [cluster.worker(name) for name in cluster.names[:2]]
     for number, worker in enumerate(workers):
@@ -144,7 +144,7 @@ def test_pruning_is_for_the_one_with_the_lock_even_where_it_is_to_check_besides(
     assert recorded(worker) == [SQUASH]
 
 
-def test_fakes(evolving: Cluster) -> None:
+def test_fake_migrations_change_only_the_records(evolving: Cluster) -> None:
     """Tables that are there and not recorded, and the other way round."""
     worker = evolving.worker("n2")
     worker.call("migrate_to", "zero", "--fake")

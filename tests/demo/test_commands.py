@@ -45,7 +45,7 @@ class ImportTests(TestCase):
         run("import_cities", limit=30)
         assert City.objects.filter(folded_name="sao paulo", name="São Paulo").exists()
 
-    def test_it_goes_on_where_it_was_interrupted(self) -> None:
+    def test_an_import_goes_on_where_it_was_interrupted(self) -> None:
         batches = import_cities._batches
 
         def interrupted(rows: list[City], size: int) -> Any:
@@ -67,7 +67,7 @@ class ImportTests(TestCase):
         run("import_cities", limit=5)
         assert City.objects.filter(population=1).count() == 3
 
-    def test_progress_bar(self) -> None:
+    def test_an_import_shows_its_progress(self) -> None:
         lines = [
             line for line in run("import_cities", limit=100, batch=10).splitlines() if "█" in line
         ]
@@ -75,7 +75,7 @@ class ImportTests(TestCase):
         assert "100%" in lines[-1]
         assert "100 of 100" in lines[-1]
 
-    def test_nonsense(self) -> None:
+    def test_an_import_refuses_invalid_options(self) -> None:
         for options in ({"batch": 0}, {"limit": -1}):
             with pytest.raises(CommandError) as caught:
                 run("import_cities", **options)
@@ -90,7 +90,7 @@ class ImportTests(TestCase):
 
 
 class SeedTests(TestCase):
-    def test_seeds_once(self) -> None:
+    def test_events_are_seeded_once(self) -> None:
         with pytest.raises(CommandError, match="import_cities"):
             run("seed_events")
         run("import_cities", limit=40)
@@ -101,7 +101,7 @@ class SeedTests(TestCase):
 
 
 class PrepareTests(TestCase):
-    def test_twice(self) -> None:
+    def test_preparing_twice_creates_one_admin(self) -> None:
         with mock.patch("demo_site.booking.management.commands.prepare_demo.FIRST_CITIES", 20):
             first, second = run("prepare_demo"), run("prepare_demo")
         assert "admin" in first

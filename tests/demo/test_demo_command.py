@@ -125,7 +125,7 @@ class TestRefusals:
     @pytest.mark.parametrize(
         "options", [{"nodes": 0}, {"nodes": 10}, {"base_port": 80}, {"base_port": 65000}]
     )
-    def test_nonsense(self, folder: Path, options: dict[str, int]) -> None:
+    def test_the_demo_refuses_invalid_options(self, folder: Path, options: dict[str, int]) -> None:
         assert self.refused(**options).returncode == 2
 
     @pytest.mark.parametrize("options", [{"nodes": 5}, {"base_port": 17000}])
@@ -175,7 +175,7 @@ class TestMake:
 
 
 class TestLayout:
-    def test_ports(self) -> None:
+    def test_ports_follow_from_the_base_port(self) -> None:
         layout = Layout(nodes=2, base_port=7000)
         assert layout.node_ids == ["n1", "n2"]
         assert layout.raft_url("n2") == "http://127.0.0.1:7002"
@@ -200,7 +200,7 @@ class TestLayout:
 
 
 class TestStop:
-    def test_nothing_runs(self, folder: Path) -> None:
+    def test_stop_says_that_no_demo_runs(self, folder: Path) -> None:
         assert "No demo is running." in demo(stop=True)
 
     def test_left_behind_processes_are_ended(

@@ -34,13 +34,13 @@ class EndpointTests(TestCase):
         self.client.post("/kv/a", b"x=1&y", content_type=kind)
         assert self.client.get("/kv/a").content == b"x=1&y"
 
-    def test_json_for_who_asks(self) -> None:
+    def test_a_client_can_ask_for_json(self) -> None:
         self.write("a", "ü".encode())
         asked = {"Accept": "application/json"}
         assert self.client.get("/kv/a", headers=asked).json() == {"key": "a", "value": "ü"}
         assert "detail" in self.client.get("/kv/b", headers=asked).json()
 
-    def test_delete(self) -> None:
+    def test_a_deleted_key_is_not_found(self) -> None:
         self.write("a", b"1")
         assert self.client.delete("/kv/a").status_code == 204
         assert self.client.delete("/kv/a").status_code == 404
@@ -51,11 +51,11 @@ class EndpointTests(TestCase):
             self.write(key, key.encode())
             assert self.client.get(f"/kv/{key}").content.decode() == key
 
-    def test_empty_value(self) -> None:
+    def test_an_empty_value_is_stored(self) -> None:
         self.write("a", b"")
         assert self.client.get("/kv/a").status_code == 200
 
-    def test_refusals(self) -> None:
+    def test_invalid_requests_store_nothing(self) -> None:
         assert self.write("a", b"x" * (VALUE_BYTES_MAX + 1)).status_code == 413
         assert self.write("a", b"\xff").status_code == 400
         assert self.write("a", b"\x00").status_code == 400

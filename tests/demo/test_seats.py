@@ -33,7 +33,7 @@ class SeatsTests(TestCase):
         assert Event.objects.get(pk=self.event.pk).seats_taken == len(seats)
         return seats
 
-    def test_picked_seats(self) -> None:
+    def test_picked_seats_are_booked(self) -> None:
         booked = book_seats(self.event.pk, self.ana, [3, 2])
         assert [(b.seat, b.user) for b in booked] == [(2, self.ana), (3, self.ana)]
         assert self.taken() == [2, 3]

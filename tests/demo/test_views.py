@@ -61,7 +61,7 @@ class PagesTests(TestCase):
         page = self.text(reverse("booking:events") + "?kind=talk")
         assert re.search(r'class="chip" href="/\??">All<', page)
 
-    def test_cities(self) -> None:
+    def test_cities_can_be_searched_and_viewed(self) -> None:
         page = self.text(reverse("booking:cities") + "?q=sao")
         assert "São Paulo" in page
         assert "Quito" not in page
@@ -90,7 +90,7 @@ class PagesTests(TestCase):
         seats = self.text(self.event.get_absolute_url())
         assert seats.count('class="seat mine"') == 2 + 1  # and one in the legend
 
-    def test_book_any(self) -> None:
+    def test_a_user_can_book_any_free_seat(self) -> None:
         self.client.force_login(self.ana)
         assert "Yours: seat 1 of" in self.book(how="any", count="1")
 
@@ -112,13 +112,13 @@ class PagesTests(TestCase):
             assert 'class="error"' in self.book(**data), data
         assert Booking.objects.count() == 0
 
-    def test_past_event(self) -> None:
+    def test_a_past_event_cannot_be_booked(self) -> None:
         self.client.force_login(self.ana)
         url = reverse("booking:book", args=[self.past.pk])
         response = self.client.post(url, {"how": "any", "count": 1}, follow=True)
         assert "This event is over." in response.content.decode()
 
-    def test_cancel(self) -> None:
+    def test_only_its_owner_can_cancel_a_booking(self) -> None:
         (booking,) = book_seats(self.event.pk, self.ana, [1])
         self.client.force_login(make_user("ben"))
         url = reverse("booking:cancel", args=[booking.pk])
@@ -127,7 +127,7 @@ class PagesTests(TestCase):
         assert "is free again" in self.client.post(url, follow=True).content.decode()
         assert Event.objects.get(pk=self.event.pk).seats_taken == 0
 
-    def test_sign_up(self) -> None:
+    def test_sign_up_creates_and_logs_in_a_user(self) -> None:
         password = "correct horse battery"
         data = {"username": "cleo", "password1": password, "password2": password}
         self.client.post(reverse("booking:sign_up"), data)
@@ -152,7 +152,7 @@ class FooterTests(TestCase):
         assert "<strong data-leader>n3</strong>" in footer
         assert "<strong data-applied>" in footer
 
-    def test_no_leader(self) -> None:
+    def test_the_footer_reports_a_missing_leader(self) -> None:
         assert "no leader now" in self.footer({**LEADER_STATUS, "leader": None})
 
     def test_raftnode_does_not_answer(self) -> None:
@@ -160,7 +160,7 @@ class FooterTests(TestCase):
         assert "raftnode does not answer" in footer
         assert "/x/node.sock" in footer
 
-    def test_header(self) -> None:
+    def test_a_header_names_the_node(self) -> None:
         assert self.client.get("/kv/nothing").headers["X-Raft-Node"] == "n1"
 
 
@@ -174,7 +174,7 @@ class UnavailableTests(TestCase):
         assert words in response.content.decode()
         assert response.headers["Retry-After"] == "1"
 
-    def test_page(self) -> None:
+    def test_the_error_page_says_whether_anything_was_written(self) -> None:
         self.explained(ClusterUnavailable("no majority"), "Nothing was written")
         error = CommitUncertain("lost touch", resolver=lambda timeout_s: None)
         self.explained(error, "It may have been written")

@@ -19,7 +19,7 @@ SQL = "CREATE TRIGGER noted AFTER UPDATE ON shop_item{} BEGIN INSERT INTO shop_c
 
 
 def quiet(done: int, total: int) -> None:
-    """Nobody looks on."""
+    """Ignore progress reports."""
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def database(tmp_path: Path) -> Path:
     return cluster_database(tmp_path / "db.sqlite3", SQL.format(f" WHEN {CONDITION}"))
 
 
-def test_it_is_an_ordinary_database(database: Path, tmp_path: Path) -> None:
+def test_a_backup_is_an_ordinary_database(database: Path, tmp_path: Path) -> None:
     copy = tmp_path / "copy.sqlite3"
     assert back_up(database, copy, quiet) == 7
     assert rows(copy, "SELECT name FROM sqlite_master WHERE name LIKE 'raftdjango%'") == []
@@ -64,7 +64,7 @@ def test_columns_may_be_computed_by_djangos_functions(column: str, tmp_path: Pat
     assert rows(copy, "SELECT * FROM p") == rows(database, "SELECT * FROM p")
 
 
-def test_it_never_takes_the_place_of_a_nodes_database(database: Path, tmp_path: Path) -> None:
+def test_a_backup_never_takes_the_place_of_a_nodes_database(database: Path, tmp_path: Path) -> None:
     other = cluster_database(tmp_path / "other.sqlite3")
     for target in (database, other):
         before = target.read_bytes()

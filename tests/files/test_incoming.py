@@ -36,7 +36,7 @@ def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def quiet(done: int, total: int) -> None:
-    """Nobody looks on."""
+    """Ignore progress reports."""
 
 
 def refusal(source: Path) -> str:

@@ -34,7 +34,7 @@ def incoming(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Incoming:
 
 
 def quiet(done: int, total: int) -> None:
-    """Nobody looks on."""
+    """Ignore progress reports."""
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ CONTENT = bytes(range(256)) * 10_000
 
 
 def quiet(done: int, total: int) -> None:
-    """Nobody looks on."""
+    """Ignore progress reports."""
 
 
 class Damaging(FileSystemStorage):

@@ -204,7 +204,7 @@ def small_histories(draw):
 
 @settings(max_examples=600)
 @given(small_histories())
-def test_it_agrees_with_the_definition(history):
+def test_the_checker_agrees_with_the_definition(history):
     assert judge(history).linearizable == by_definition(history)
 
 

@@ -85,7 +85,9 @@ def ended_process() -> int:
 
 
 @pytest.mark.parametrize("ran_before", [False, True])
-def test_nobody_started_one(clock: Clock, settings: Settings, ran_before: bool) -> None:
+def test_a_raftnode_that_was_not_started_is_reported(
+    clock: Clock, settings: Settings, ran_before: bool
+) -> None:
     if ran_before:
         lock_with(settings, f"{ended_process()}\n")
     path = settings.socket_path("default")
@@ -101,7 +103,7 @@ def test_one_that_ended_lately_is_waited_for(clock: Clock, settings: Settings) -
     assert clock.now >= TIMEOUT_S
 
 
-def test_its_end_is_told_by_its_lock(settings: Settings) -> None:
+def test_the_lock_file_records_when_a_raftnode_ended(settings: Settings) -> None:
     lock = DataDirLock(settings.data_dir)
     lock.acquire()
     os.utime(settings.data_dir / "lock", (0, 0))
@@ -142,7 +144,7 @@ def test_the_grace_begins_anew_after_one_was_there(clock: Clock, settings: Setti
 
 
 def test_one_that_was_killed_is_waited_for(clock: Clock, settings: Settings) -> None:
-    """Its socket is still there: whoever killed it did not mean to end it for good."""
+    """Its socket is still there: a killed raftnode is expected to restart."""
     path = settings.socket_path("default")
     path.parent.mkdir(parents=True)
     with socket.socket(socket.AF_UNIX) as dead:

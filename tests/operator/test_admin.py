@@ -41,7 +41,7 @@ class ClusterPageTests(TestCase):
         section = self.page(status).split("<section")[1]
         return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", section))
 
-    def test_facts(self) -> None:
+    def test_the_cluster_page_shows_the_status(self) -> None:
         text = self.first_group(LEADER_STATUS)
         for fact in (
             "Leader n1",
@@ -58,12 +58,12 @@ class ClusterPageTests(TestCase):
         ):
             assert fact in text, fact
 
-    def test_who_holds_up_the_log(self) -> None:
+    def test_the_page_names_a_member_that_holds_up_the_log(self) -> None:
         said = "The log is long, since part of it is kept for n3"
         assert said not in self.first_group(LEADER_STATUS)
         assert said in self.first_group(LEADER_STATUS | {"log_held_up_by": ["n3"]})
 
-    def test_little_room(self) -> None:
+    def test_the_cluster_page_warns_of_a_nearly_full_disk(self) -> None:
         said = "the disk is nearly full: 9 MiB are free"
         assert f"n1: {said}." in self.first_group(LEADER_STATUS | {"disk_low": said})
 
@@ -76,7 +76,7 @@ class ClusterPageTests(TestCase):
             ("silent", "does not answer"),
         ]
 
-    def test_follower_says_who_knows_more(self) -> None:
+    def test_a_follower_names_the_node_that_knows_more(self) -> None:
         text = self.first_group(FOLLOWER_STATUS)
         assert "n3 not known here" in text
         assert "n1 has not reported it yet." in text
@@ -93,7 +93,7 @@ class ClusterPageTests(TestCase):
         shown = r"n3 not heard since the election \W http://127.0.0.1:7003 \W \W \W "
         assert re.search(shown, text)
 
-    def test_no_leader(self) -> None:
+    def test_the_cluster_page_reports_a_missing_leader(self) -> None:
         text = self.first_group({**LEADER_STATUS, "leader": None})
         assert "no leader at the moment" in text
 
@@ -113,7 +113,7 @@ class ClusterPageTests(TestCase):
         assert "<b>" not in html
         assert "&lt;script&gt;" in html
 
-    def test_nothing_inline(self) -> None:
+    def test_the_cluster_page_has_no_inline_scripts_or_styles(self) -> None:
         """A strict content security policy forbids all of these."""
         main = self.page(LEADER_STATUS).split('id="content-main"')[1]
         assert "<script" not in main
@@ -127,7 +127,7 @@ class ClusterPageTests(TestCase):
         html = render_to_string("admin/raftdjango/cluster.html", context)
         assert 'cluster.css" nonce="abc">' in html
 
-    def test_permission(self) -> None:
+    def test_the_cluster_page_needs_a_permission(self) -> None:
         client = Client()
         assert client.get(reverse(PAGE)).status_code == 302
         client.force_login(self.staff)

@@ -267,10 +267,10 @@ class TestDeployment:
             ({"NODES": {"n1": "https://a:1"}, "SECRET": "short"}, {"W045", "W046"}),
         ],
     )
-    def test_warnings(self, raft: Any, expected: set[str]) -> None:
+    def test_deploy_checks_warn_of_risky_settings(self, raft: Any, expected: set[str]) -> None:
         assert set(found(raft, deploy=True)) == expected
 
-    def test_debug(self, settings: Any) -> None:
+    def test_deploy_checks_warn_of_debug(self, settings: Any) -> None:
         settings.DEBUG = True
         assert "W043" in found({}, deploy=True)
 
@@ -369,7 +369,9 @@ class TestMiddleware:
             ([RETRY, SESSIONS, FIRST], ["W061", "W062"]),
         ],
     )
-    def test_order(self, order: list[str], identities: list[str]) -> None:
+    def test_the_order_of_middleware_is_checked(
+        self, order: list[str], identities: list[str]
+    ) -> None:
         with override_settings(MIDDLEWARE=order):
             messages = checks.check_middleware()
         assert [message.id for message in messages] == [f"raftdjango.{i}" for i in identities]

@@ -53,7 +53,7 @@ def test_what_it_may_not_be(value: Any) -> None:
 
 
 def test_the_nodes_own_endpoints_read_locally(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or nobody could log in to see why the cluster has no majority."""
+    """Otherwise staff could not log in to see why the cluster has no majority."""
     monkeypatch.setattr(http_server, "close_old_connections", lambda: None)
     levels = []
 

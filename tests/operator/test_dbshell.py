@@ -58,7 +58,7 @@ def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.Co
 
 
 @needs_program
-def test_it_reads_beside_a_running_node(node: OneNode) -> None:
+def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
     done = dbshell(node.folder, "-header", "SELECT id, text FROM note")
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == ["id|text", "1|kept"]
@@ -78,7 +78,7 @@ def test_it_reads_beside_a_running_node(node: OneNode) -> None:
         "ATTACH '{file}' AS again; UPDATE again.note SET text = 'lost'",
     ],
 )
-def test_it_cannot_write(node: OneNode, sql: str) -> None:
+def test_dbshell_cannot_write(node: OneNode, sql: str) -> None:
     done = dbshell(node.folder, sql.format(file=node.database("n1")))
     assert done.returncode != 0
     assert "readonly" in done.stderr
@@ -87,7 +87,7 @@ def test_it_cannot_write(node: OneNode, sql: str) -> None:
 
 
 @needs_program
-def test_it_reads_what_a_stopped_node_left(node: OneNode) -> None:
+def test_dbshell_reads_what_a_stopped_node_left(node: OneNode) -> None:
     node.crash("n1")
     assert dbshell(node.folder, "SELECT text FROM note").stdout.strip() == "kept"
     node.start("n1")

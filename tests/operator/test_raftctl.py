@@ -63,7 +63,7 @@ def test_table_shows_all_facts() -> None:
     assert third[-3:] == ["does", "not", "answer"]
 
 
-def test_who_holds_up_the_log_is_named() -> None:
+def test_a_member_that_holds_up_the_log_is_named() -> None:
     with raftnode_says(LEADER_STATUS | {"log_held_up_by": ["n3"]}):
         assert "The log is long, since part of it is kept for n3" in raftctl("status")
 
@@ -246,7 +246,7 @@ class TestHealth:
         rows = [{**row, "last_contact_ms": None} for row in LEADER_STATUS["members"]]
         assert self.health(members=rows)["n2"] is Health.UNHEARD
 
-    def test_age_of_the_leaders_word_makes_nobody_silent(self) -> None:
+    def test_age_of_the_leaders_report_makes_no_member_silent(self) -> None:
         assert {m.id: m.health for m in members(TOLD_STATUS)}["n3"] is Health.GOOD
 
     def test_leader_told_that_one_is_silent(self) -> None:
@@ -289,5 +289,5 @@ def test_columns_line_up() -> None:
         (120_000, "2 minutes ago"),
     ],
 )
-def test_ago(milliseconds: int | None, words: str) -> None:
+def test_ages_are_shown_in_words(milliseconds: int | None, words: str) -> None:
     assert ago(milliseconds) == words

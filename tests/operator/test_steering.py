@@ -167,7 +167,7 @@ class AdminTests(TestCase):
     def allow(self) -> None:
         self.staff.user_permissions.add(Permission.objects.get(codename="change_cluster"))
 
-    def test_only_those_who_may(self) -> None:
+    def test_steering_needs_a_permission(self) -> None:
         assert self.post(verb="transfer").status_code == 403
         self.allow()
         assert "did not take over in time" in self.post(verb="transfer").content.decode()

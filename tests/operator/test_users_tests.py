@@ -197,7 +197,7 @@ def test_djangos_runner(project: Path) -> None:
     run_tests(project, "--parallel", "2", "--keepdb")
 
 
-def test_pytest(project: Path) -> None:
+def test_a_projects_tests_pass_under_pytest(project: Path) -> None:
     for _ in range(2):
         said = run(project, "-m", "pytest", "-p", "no:cacheprovider", "-n", "2", "--reuse-db")
         assert f"{ALL} passed" in said

@@ -1,4 +1,4 @@
-"""Who holds the write lock is known as long as he does, whatever becomes of him."""
+"""The process that holds the write lock is known for as long as it holds it, whatever happens to it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_two_processes_have_two_slots(right: RightOfWay, start: Start) -> None:
     assert {holder.pid for holder in right.holders()} == {second.pid}
 
 
-def test_asking_who_holds_does_not_take_the_slot_away(right: RightOfWay, start: Start) -> None:
+def test_asking_for_the_holder_does_not_take_the_slot_away(right: RightOfWay, start: Start) -> None:
     """A process that asked the kernel about its own byte would lose its record lock."""
     watch = right.watch(lambda: None)
     assert [holder.pid for holder in right.holders()] == [os.getpid()]

@@ -29,7 +29,7 @@ def test_no_process_takes_it_meanwhile(right: RightOfWay, start: Start) -> None:
     assert right.acquire(lambda: True, DEADLINE_S)
 
 
-def test_it_is_not_kept_for_ever() -> None:
+def test_the_lock_is_not_kept_for_ever() -> None:
     now = [5 * KEPT_NS]
     keeping = Keeping([0], lambda: now[0])
     with keeping.kept():

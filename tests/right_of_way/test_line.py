@@ -1,4 +1,4 @@
-"""A line of processes: order, absence, and how often who waits has to look."""
+"""A line of processes: order, absence, and how often a waiting process has to poll."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_one_that_has_looked_since_keeps_its_place(line: Line, clock: Clock) -> 
     assert line.ahead(1, since_ns=500) == 0
 
 
-def test_who_does_not_look_is_passed_by_and_comes_back_to_his_place(
+def test_a_process_that_does_not_poll_is_passed_and_regains_its_place(
     line: Line, clock: Clock
 ) -> None:
     line.ahead(1, since_ns=500)

@@ -143,7 +143,7 @@ def patient(counter: Counter, monkeypatch: pytest.MonkeyPatch) -> Counter:
     return counter
 
 
-def test_who_came_first_is_served_first(patient: Counter) -> None:
+def test_processes_are_served_in_order_of_arrival(patient: Counter) -> None:
     waiting = [patient.come() for _ in range(4)]
     patient.free()
     for process in waiting:
@@ -224,7 +224,7 @@ def test_a_forked_child_waits_for_itself(right: RightOfWay, start: Start) -> Non
     assert parent.hear() == "True"
 
 
-def test_who_has_an_exclusive_turn_passes_by_the_line(right: RightOfWay) -> None:
+def test_a_block_with_an_exclusive_turn_skips_the_line(right: RightOfWay) -> None:
     now = right._line.now_ns()
     right._line.now_ns = lambda: now  # so that the one in line is never taken for gone
     right._line.ahead(7, now)

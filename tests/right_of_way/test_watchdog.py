@@ -14,7 +14,7 @@ from raftdjango.right_of_way.lock_file import RightOfWay
 from tests.right_of_way.processes import DEADLINE_S, HOLD, Start, wait_until
 
 
-def test_a_transaction_is_doomed_once_the_applier_waited_long_enough(right: RightOfWay) -> None:
+def test_a_transaction_is_aborted_once_the_applier_waited_long_enough(right: RightOfWay) -> None:
     interrupted: list[int] = []
     watch = right.watch(lambda: interrupted.append(right.waited_ms()))
     with right.wanted():

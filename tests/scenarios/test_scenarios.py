@@ -8,7 +8,7 @@ from tests.scenarios.script import name_of, paths, play
 
 
 @pytest.mark.parametrize("path", paths(), ids=name_of)
-def test_it_happens_as_it_is_written(path):
+def test_a_scenario_happens_as_it_is_written(path):
     diff = play(path).diff
     if diff:
         pytest.fail(

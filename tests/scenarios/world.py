@@ -124,9 +124,9 @@ class World:
 
     def run(self, left_ms: int) -> None:
         """Let time pass equally on all nodes, and deliver every message as it is sent."""
-        everybody = set(self.machines)
+        all_nodes = set(self.machines)
         self.collect()
-        self.stabilize(everybody)
+        self.stabilize(all_nodes)
         while left_ms:
             up = [machine for machine in self.machines.values() if not machine.down]
             dues = [machine.core.next_timer() for machine in up]
@@ -143,7 +143,7 @@ class World:
                 else:
                     machine.now_ms += step_ms
             self.collect()
-            self.stabilize(everybody)
+            self.stabilize(all_nodes)
 
     # ------------------------------------------------------------------ safety
 

@@ -28,7 +28,7 @@ CHUNK = some_chunk(message(), 900, CONTENT[900:])
 RECEIPT = Receipt("n2", 5, 1, 50, Verdict.MORE, 900)
 
 
-def test_they_arrive_as_they_were_sent() -> None:
+def test_chunks_and_receipts_arrive_as_they_were_sent() -> None:
     assert decode_chunk(encode_chunk(CHUNK)) == CHUNK
     for verdict in Verdict:
         receipt = replace(RECEIPT, verdict=verdict)

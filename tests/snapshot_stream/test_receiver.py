@@ -58,7 +58,7 @@ def test_what_does_not_come_to_its_digest_is_thrown_away(end: Receiving) -> None
     assert end.content(WHAT) == CONTENT
 
 
-def test_nor_is_one_of_a_single_chunk_begun(end: Receiving) -> None:
+def test_a_single_chunk_with_a_wrong_digest_begins_no_snapshot(end: Receiving) -> None:
     assert end.receive(chunk(WHAT, 0, bytes(1000))).verdict is Verdict.FAILED
     assert end.writer is None
     assert end.receiver.offset is None
@@ -80,7 +80,7 @@ def test_a_chunk_of_what_is_whole_already_is_answered_again(end: Receiving) -> N
     assert end.arrived == [WHAT, WHAT, later]
 
 
-def test_unless_the_store_has_not_got_it_any_more(end: Receiving) -> None:
+def test_a_snapshot_that_the_store_has_lost_is_received_again(end: Receiving) -> None:
     fill(end, 1000)
     assert end.receiver.failed(chunk(WHAT, 0, b"")) == receipt(Verdict.FAILED)
     assert end.receive(chunk(WHAT, 0, b"")) == receipt(Verdict.MORE, 0)

@@ -21,7 +21,7 @@ def sender() -> SnapshotSender:
     return Sending().sender
 
 
-def test_it_asks_first_and_goes_on_from_what_there_is(sender: SnapshotSender) -> None:
+def test_the_sender_asks_first_and_goes_on_from_what_there_is(sender: SnapshotSender) -> None:
     assert sender.next(0) == Wanted(0, 0)
     sender.answered(said(Verdict.MORE, 430), 0)
     assert sender.next(0) == Wanted(430, 100)
@@ -107,7 +107,7 @@ def test_an_answer_to_another_transfer_is_not_the_one_awaited(
 
 
 @pytest.mark.parametrize("verdict", [Verdict.BUSY, Verdict.MORE])
-def test_it_gives_up_when_nothing_helps(sender: SnapshotSender, verdict: Verdict) -> None:
+def test_the_sender_gives_up_when_nothing_helps(sender: SnapshotSender, verdict: Verdict) -> None:
     now_ms = 0
     sender.next(now_ms)
     sender.answered(said(Verdict.MORE, 500), now_ms)
@@ -173,7 +173,7 @@ def test_what_cannot_go_on_is_over(sender: SnapshotSender, answer: Receipt) -> N
     assert sender.ok is False
 
 
-def test_it_can_be_given_up(sender: SnapshotSender) -> None:
+def test_a_transfer_can_be_given_up(sender: SnapshotSender) -> None:
     sender.next(0)
     sender.give_up()
     assert sender.ok is False

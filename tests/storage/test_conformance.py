@@ -115,7 +115,7 @@ def test_a_closed_log_takes_nothing(log: LogStore) -> None:
         log.sync()
 
 
-def test_it_tells_its_size(log: LogStore) -> None:
+def test_a_log_tells_its_size(log: LogStore) -> None:
     write(log, [entry(1, data=bytes(5000))])
     assert log.size_bytes >= 5000  # type: ignore[attr-defined]
     assert 5000 <= log.content_bytes < 5200  # type: ignore[attr-defined]

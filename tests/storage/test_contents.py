@@ -81,7 +81,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_it_is_the_log_that_a_replay_gives(tmp_path: Path, seed: int) -> None:
+def test_tables_of_contents_give_the_same_log_as_a_replay(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     log = open_log(tmp_path / "log")
     for term in range(1, 61):
@@ -142,7 +142,7 @@ def test_a_spoilt_one_is_made_again(
     assert path.read_bytes() == whole
 
 
-def test_it_hides_no_damage(folder: Path) -> None:
+def test_a_table_of_contents_hides_no_damage(folder: Path) -> None:
     path = folder / "0000000000000002.wal"
     changed = bytearray(path.read_bytes())
     changed[HEADER_BYTES + 100] ^= 1

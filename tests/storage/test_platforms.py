@@ -71,7 +71,7 @@ def test_on_windows_folders_are_not_synced_and_files_not_locked(
     assert Disk().lock(file)
 
 
-def test_it_can_be_imported_there(monkeypatch) -> None:
+def test_the_disk_module_can_be_imported_without_fcntl(monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "fcntl", None)
     assert runpy.run_path(disk_module.__file__)["fcntl"] is None
 

@@ -62,7 +62,7 @@ def test_what_a_killed_process_had_not_synced_is_durable_once_it_was_read_back(t
     log.close()
 
 
-def test_so_is_what_a_failed_sync_had_left(tmp_path: Path):
+def test_reopening_makes_durable_what_a_failed_sync_had_left(tmp_path: Path):
     disk = ForgetfulDisk()
     log = open_log(tmp_path, disk)
     write(log, run(1, 3))

@@ -83,7 +83,7 @@ def test_a_snapshot_comes_back_as_it_was_written(store: SnapshotStore, chunks) -
         assert reader.sha256 == hashlib.sha256(whole).digest()
 
 
-def test_it_is_read_from_any_offset_on(store: SnapshotStore) -> None:
+def test_a_snapshot_is_read_from_any_offset_on(store: SnapshotStore) -> None:
     kept = put(store, meta(1), bytes(range(100)))
     for offset in (0, 1, 50, 99, 100):
         assert taken(store, kept, offset) == bytes(range(offset, 100))

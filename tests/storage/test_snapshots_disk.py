@@ -87,7 +87,7 @@ class TestDamage:
         with pytest.raises(SnapshotDamaged, match="cannot be read"):
             open_store(tmp_path).latest()
 
-    def test_it_is_noticed_while_the_store_is_open(self, store: DiskSnapshots) -> None:
+    def test_damage_is_noticed_while_the_store_is_open(self, store: DiskSnapshots) -> None:
         assert taken(store, meta(8, 2)) == b"the newer state"
         path = store.path(meta(8, 2))
         path.write_bytes(path.read_bytes().replace(b"newer", b"nEwer"))
@@ -101,14 +101,18 @@ class TestDamage:
             with pytest.raises(SnapshotDamaged, match="shorter"):
                 reader.read(100)
 
-    def test_it_is_replaced_by_a_good_one_of_the_same_entry(self, tmp_path: Path, store) -> None:
+    def test_a_damaged_snapshot_is_replaced_by_a_good_one_of_the_same_entry(
+        self, tmp_path: Path, store
+    ) -> None:
         store.path(meta(8, 2)).write_bytes(b"?")
         store = open_store(tmp_path)
         put(store, meta(8, 2), b"sent again")
         assert taken(store, meta(8, 2)) == b"sent again"
         assert store.latest() == meta(8, 2, 10)
 
-    def test_it_goes_when_there_are_enough_newer_ones(self, tmp_path: Path, store) -> None:
+    def test_a_damaged_snapshot_goes_when_there_are_enough_newer_ones(
+        self, tmp_path: Path, store
+    ) -> None:
         store.path(meta(8, 2)).write_bytes(b"?")
         store = open_store(tmp_path)
         for index in (9, 10, 11):
@@ -133,7 +137,7 @@ class TestDamage:
         with pytest.raises(SnapshotDamaged, match="000008-"):
             starting_point(store, log)
 
-    def test_without_any_the_log_alone_will_do_if_it_is_whole(self, tmp_path, store) -> None:
+    def test_a_whole_log_suffices_if_all_snapshots_are_damaged(self, tmp_path, store) -> None:
         for one in (meta(5), meta(8, 2)):
             store.path(one).write_bytes(b"?")
         point, damaged = starting_point(open_store(tmp_path), MemoryLog())
@@ -165,7 +169,7 @@ class TestAdopting:
         with closing(store.open(kept)) as reader:
             assert reader.read(4 << 20) == content
 
-    def test_one_that_is_not_there_cannot(self, tmp_path: Path, store: DiskSnapshots) -> None:
+    def test_a_missing_file_cannot_be_adopted(self, tmp_path: Path, store: DiskSnapshots) -> None:
         with pytest.raises(SnapshotFailed, match="Adopting"):
             store.adopt(meta(9), tmp_path / "nothing")
 
@@ -177,7 +181,7 @@ class TestAdopting:
         assert not made.exists()
         assert store.latest() == meta(8, 2, 15)
 
-    def test_one_that_cannot_be_read_is_told(self, tmp_path, store, monkeypatch) -> None:
+    def test_adopting_an_unreadable_file_fails(self, tmp_path, store, monkeypatch) -> None:
         made = tmp_path / "made"
         made.write_bytes(b"state")
         monkeypatch.setattr(disk_snapshots, "_read_all", broken)

@@ -53,12 +53,12 @@ class TestDueTimes:
         found.was_sent(NOON + timedelta(seconds=20))
         assert found.next_due == NOON + timedelta(seconds=40)
 
-    def test_a_crontab(self) -> None:
+    def test_a_crontab_is_due_at_each_matching_time(self) -> None:
         found = entry(crontab=crontab(minute="*/15"))
         assert times(found, NOON + HOUR) == [NOON + n * 15 * MINUTE for n in (1, 2, 3, 4)]
         assert times(found, NOON + 14 * MINUTE) == []
 
-    def test_of_times_long_past_the_latest(self) -> None:
+    def test_only_the_latest_of_long_past_times_is_due(self) -> None:
         for schedule in ({"interval": every(1, "hours")}, {"crontab": crontab(minute="0")}):
             now = NOON + 50 * DAY + 30 * MINUTE
             assert times(entry(**schedule), now, 10 * MINUTE) == [NOON + 50 * DAY]
@@ -82,13 +82,13 @@ class TestDueTimes:
             seconds=7
         )
 
-    def test_an_end(self) -> None:
+    def test_an_expired_entry_is_not_due(self) -> None:
         found = entry(interval=every(1, "minutes"), expires=NOON + 3 * MINUTE)
         assert times(found, NOON + HOUR) == [NOON + MINUTE, NOON + 2 * MINUTE]
         found.was_sent(NOON + 2 * MINUTE)
         assert found.next_due is None
 
-    def test_one_off(self) -> None:
+    def test_a_one_off_task_is_due_once(self) -> None:
         clocked = ClockedSchedule(clocked_time=NOON + HOUR)
         found = entry(last=None, clocked=clocked, one_off=True)
         assert times(found, NOON) == []

@@ -75,7 +75,7 @@ def test_on_commit_sends_once_a_majority_has_the_write(machines: Machines) -> No
 
 
 def test_a_broker_that_is_away(machines: Machines) -> None:
-    """Whoever sends a task does not notice, and nothing is lost."""
+    """The sender of a task does not notice, and nothing is lost."""
     machines.call("n1", "send_in_block", "before")
     wait_until(lambda: machines.runs("before"), "a task")
     machines.broker.kill()
@@ -100,7 +100,7 @@ def test_a_task_sees_what_its_sender_saw(machines: Machines) -> None:
     assert all(note["found"] for note in machines.notes("look"))
 
 
-def test_chords(machines: Machines) -> None:
+def test_each_chord_calls_back_once(machines: Machines) -> None:
     machines.call("n1", "chords", 12, 12)
     wait_until(lambda: len(machines.notes("callback")) >= 12, "a callback for each chord")
     called = machines.notes("callback")
@@ -117,7 +117,7 @@ def test_cache_and_sessions_on_all_machines(machines: Machines) -> None:
         assert machines.call(name, "session_value", key, "value") == 7
 
 
-def test_maintenance(machines: Machines, tmp_path: Path) -> None:
+def test_maintenance_tasks_run_and_write_backups(machines: Machines, tmp_path: Path) -> None:
     machines.call("n3", "maintain", "verify")
     machines.call("n3", "maintain", "clear_sessions")
     first, second, third = (

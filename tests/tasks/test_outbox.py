@@ -55,7 +55,7 @@ class TestOutbox(TransactionTestCase):
     def setUp(self) -> None:
         self.sent = Sent(self)
 
-    def test_it_commits_with_the_block(self) -> None:
+    def test_an_outbox_task_commits_with_the_block(self) -> None:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
             send(greet.s("ada"))
             raise ZeroDivisionError
@@ -135,7 +135,7 @@ class TestScheduler(TransactionTestCase):
         assert tokens[0] < tokens[1] == tokens[2]
         assert headers[0]["periodic_task_name"] == "greet"
 
-    def test_one_that_is_stopped_while_it_becomes_active_leaves_its_place(self) -> None:
+    def test_a_scheduler_stopped_while_it_becomes_active_leaves_its_place(self) -> None:
         with (
             patch.object(Scheduler, "all_as_schedule", side_effect=SystemExit),
             self.assertRaises(SystemExit),
@@ -143,7 +143,7 @@ class TestScheduler(TransactionTestCase):
             self.scheduler().tick()
         assert not LockPlace.objects.exists()
 
-    def test_one_that_lost_the_lock_sends_nothing(self) -> None:
+    def test_a_scheduler_that_lost_the_lock_sends_nothing(self) -> None:
         self.task()
         stale, successor = self.scheduler(), self.scheduler()
         stale.tick()
@@ -167,7 +167,7 @@ class TestScheduler(TransactionTestCase):
         scheduler.tick()
         assert len(self.sent.ids) == 1
 
-    def test_without_a_majority_it_goes_on_later(self) -> None:
+    def test_without_a_majority_the_scheduler_goes_on_later(self) -> None:
         self.task()
         scheduler = self.scheduler()
         scheduler.tick()
@@ -224,12 +224,12 @@ class TestScheduler(TransactionTestCase):
         task.refresh_from_db()
         assert not task.enabled
 
-    def test_it_sends_no_longer_than_its_lease(self) -> None:
+    def test_the_scheduler_sends_no_longer_than_its_lease(self) -> None:
         send(greet.s("ada"))
         assert deliver("default", until=time.monotonic() - 1) == 0
         assert Message.objects.exists()
 
-    def test_it_needs_time_zones(self) -> None:
+    def test_the_scheduler_needs_time_zones(self) -> None:
         with self.settings(USE_TZ=False), pytest.raises(ImproperlyConfigured, match="USE_TZ"):
             self.scheduler()
 

@@ -22,7 +22,7 @@ class TestAdmin(TestCase):
         self.client = Client()
         self.client.force_login(User.objects.create_superuser("root"))
 
-    def test_who_has_the_lock(self) -> None:
+    def test_the_admin_shows_the_locks_holder(self) -> None:
         for _ in range(2):
             HeldLock("celery beat", using="default", lease_s=9).join()
         page = self.client.get("/admin/raftdjango/lockplace/")
@@ -31,7 +31,7 @@ class TestAdmin(TestCase):
         self.assertContains(page, 'alt="False"', 1)
         assert self.client.get("/admin/raftdjango/lockplace/add/").status_code == 403
 
-    def test_the_outbox(self) -> None:
+    def test_the_admin_shows_unsent_tasks_with_the_reason(self) -> None:
         Message.objects.create(
             task="shop.charge", task_id="7", signature="{}", error="no such queue"
         )
@@ -62,7 +62,7 @@ def test_brokers_that_lose_tasks(url: str, debug: bool, warned: bool, settings: 
 
 
 class TestMaintenance(TestCase):
-    def test_its_tasks_exist_and_its_entries_can_be_stored(self) -> None:
+    def test_maintenance_tasks_exist_and_their_entries_can_be_stored(self) -> None:
         import raftdjango.celery.tasks  # noqa: F401
 
         schedule = maintenance(backups="/backup", keep=3)

@@ -12,7 +12,7 @@ from tests.tasks.machines import Machines
 
 
 @pytest.mark.cluster
-def test_rabbitmq(tmp_path: Path) -> None:
+def test_no_task_is_lost_with_rabbitmq(tmp_path: Path) -> None:
     broker = RabbitMQ(tmp_path / "rabbitmq")
     machine = Machines(tmp_path, broker, size=1)
     try:

@@ -50,7 +50,7 @@ class TestChords(TransactionTestCase):
         self.backend.store_result(request.id, place + 1, state)
         self.backend.on_chord_part_return(request, state, place + 1)
 
-    def test_one_callback(self) -> None:
+    def test_a_chord_calls_back_once_despite_a_repeated_result(self) -> None:
         self.done(0)
         self.done(1)
         assert not self.called

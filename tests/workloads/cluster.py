@@ -102,7 +102,7 @@ class WorkloadCluster(Cluster):
     def restore(self, name: str, killed: str, after_s: float) -> int:
         """Put a backup back while a node is killed; how often the command was run.
 
-        It undoes what was written since, so nobody may: the clients are others then.
+        It undoes what was written since, so no client may write: the clients are others then.
         """
         self.kill_clients()
         self.assert_equal()
@@ -129,7 +129,7 @@ class WorkloadCluster(Cluster):
         self.kill_clients()
 
         def last(name: str) -> tuple[int, int]:
-            """As an operator sees it, who is asked whether to go on."""
+            """As an operator sees it when asked whether to go on."""
             said = self.manage(name, "raftctl", "recover").stdout
             found = re.search(r"up to entry ([\d,]+) of term ([\d,]+)", said)
             assert found, said

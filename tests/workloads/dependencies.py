@@ -81,7 +81,7 @@ class Transaction:
 
 @dataclass(frozen=True, slots=True)
 class Anomaly:
-    """Something that must not be: its name in the field, an explanation, and who took part."""
+    """Something that must not be: its name in the field, an explanation, and the transactions involved."""
 
     name: str
     explanation: str

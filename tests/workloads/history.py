@@ -109,7 +109,7 @@ def _read(path: Path) -> Iterable[Operation]:
     ended: dict[tuple[str, int], dict[str, Any]] = {}
     for text in path.read_text().splitlines(keepends=True):
         if not text.endswith("\n"):
-            break  # Killed while it wrote this; nothing was promised to anybody yet.
+            break  # Killed while it wrote this; nothing was promised to a client yet.
         line = json.loads(text)
         kind = begun if line["is"] == "invoke" else ended
         kind[line["process"], line["number"]] = line

@@ -1,7 +1,7 @@
 """The network between the nodes, which can be cut: each node is reached through a listener of ours.
 
 What is on its way over a link that is cut waits, as it does in TCP, until the link is whole again or
-one side gives the connection up.  Who is at the other end of a connection is what its first request says.
+one side gives the connection up.  A connection's first request names the node at its other end.
 """
 
 from __future__ import annotations

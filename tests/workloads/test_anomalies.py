@@ -93,7 +93,7 @@ def test_bad_histories_amid_good_ones(case: str) -> None:
     assert names(find_anomalies(history(*around[:3], *texts, *around[3:], "ra1"))) >= {name}
 
 
-def test_an_anomaly_says_who_and_why() -> None:
+def test_an_anomaly_names_its_transactions_and_cause() -> None:
     (found,) = find_anomalies(history("rx ay1", "ry ax1", "rx1 ry1"))
     assert str(found).splitlines() == [
         "G2: T1 after T0 (rw: of x, 1 was not seen yet); T0 after T1 (rw: of y, 1 was not seen yet)",
@@ -157,7 +157,7 @@ def test_another_node_may_be_behind() -> None:
     assert find_anomalies(timed(("n1", "ax1", 0, 1), ("n2", "rx", 2, 3), ("n2", "rx1", 9, 9))) == []
 
 
-def test_who_overlaps_may_see_either() -> None:
+def test_an_overlapping_transaction_may_see_either_state() -> None:
     assert find_anomalies(timed(("n1", "ax1", 0, 3), ("n1", "rx", 2, 4), ("n1", "rx1", 2, 4))) == []
 
 

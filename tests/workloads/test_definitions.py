@@ -163,7 +163,9 @@ def shape_steps(shape, number: int) -> list[Append]:
 
 @settings(max_examples=1500)
 @given(tiny_histories())
-def test_it_agrees_with_the_definitions(drawn: tuple[list[Transaction], Lists]) -> None:
+def test_the_anomaly_finder_agrees_with_the_definitions(
+    drawn: tuple[list[Transaction], Lists],
+) -> None:
     past, final = drawn
     found = find_anomalies(past, final)
     assert (violations(found, serializable=True) == []) == is_serializable(past, final)

@@ -29,7 +29,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
 
 
 @pytest.mark.parametrize("name", AVAILABLE)
-def test_workload(report: Report, name: str) -> None:
+def test_a_workload_shows_no_violation(report: Report, name: str) -> None:
     wrong = report.explain(name)
     assert not wrong, (
         f"{name} ({report.counts(name)}):\n{wrong}\n"

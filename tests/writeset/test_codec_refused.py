@@ -177,7 +177,7 @@ def test_what_was_decoded_a_moment_ago_is_not_decoded_again():
     decoded = decode_command(data)
     assert decode_command(bytes(bytearray(data))) is decoded
     assert decode_command(insert_of("y")) != decoded
-    hash(decoded)  # nothing in it can be changed by those who share it
+    hash(decoded)  # nothing in it can be changed by code that shares it
 
 
 def test_large_commands_are_not_remembered():

@@ -212,7 +212,7 @@ def test_parameters_of_which_sqlite_might_make_an_inexact_number(text):
     assert not may_be_parameters((text,))
 
 
-def test_parameters():
+def test_a_float_cannot_be_a_parameter():
     assert may_be_parameters((None, 1, "a", "12", "1.5x", b"1.5", "2026-01-02", ""))
     assert not may_be_parameters((1, 1.5))
 

@@ -1,4 +1,4 @@
-"""An order in the first database, what it costs in the second, who looked in the third."""
+"""An order in the first database, what it costs in the second, its visits in the third."""
 
 from __future__ import annotations
 

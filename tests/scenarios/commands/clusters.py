@@ -28,15 +28,15 @@ def cluster(world: World, arguments: list[str]) -> None:
     plain = [word for word in arguments if "=" not in word]
     if len(plain) != 1:
         raise ScenarioError("how many nodes?")
-    everybody = [f"n{i}" for i in range(1, number(plain[0]) + 1)]
-    of_one = {f"{name}.{setting}" for name in everybody for setting in SETTINGS}
+    all_nodes = [f"n{i}" for i in range(1, number(plain[0]) + 1)]
+    of_one = {f"{name}.{setting}" for name in all_nodes for setting in SETTINGS}
     _, pairs = options(arguments, SETTINGS | of_one | {"learners", "voters"})
     learners = set(filter(None, pairs.pop("learners", "").split(",")))
-    voters = set(filter(None, pairs.pop("voters", "").split(","))) or set(everybody) - learners
-    witnesses = frozenset(name for name in everybody if pairs.get(f"{name}.witness") == "yes")
+    voters = set(filter(None, pairs.pop("voters", "").split(","))) or set(all_nodes) - learners
+    witnesses = frozenset(name for name in all_nodes if pairs.get(f"{name}.witness") == "yes")
     settings = {name: value(text) for name, text in pairs.items()}
     world.settings = {name: known for name, known in settings.items() if "." not in name}
-    for name in everybody:
+    for name in all_nodes:
         own = {
             setting.removeprefix(f"{name}."): known
             for setting, known in settings.items()

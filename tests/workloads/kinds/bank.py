@@ -1,4 +1,4 @@
-"""Money moves between accounts; at every moment that anybody sees, there is as much of it."""
+"""Money moves between accounts; every read shows the same total."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class Skew(Workload):
         )
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """Everybody waits for the next shift, so that all decide at the same time."""
+        """Every client waits for the next shift, so that all decide at the same time."""
         window = client.window(SHIFT_S) + 1
         time.sleep(max(client.started + window * SHIFT_S - time.monotonic(), 0))
         return "leave", [self.first_shift + window, client.number % 2]

@@ -1,4 +1,4 @@
-"""Lost blocks."""
+"""Blocks that a conflict or an error has aborted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     pass
 
 
-class TestDoomed(TransactionTestCase):
+class TestAborted(TransactionTestCase):
     """A lost block stays lost, whatever user code catches."""
 
     def setUp(self) -> None:
@@ -131,7 +131,7 @@ class TestDoomed(TransactionTestCase):
             Account.objects.create(name="bob")
         assert names() == ["ada", "bob"]
 
-    def test_without_autocommit(self) -> None:
+    def test_without_autocommit_a_conflict_lasts_until_rollback(self) -> None:
         transaction.set_autocommit(False)
         try:
             self.lose()
@@ -144,7 +144,7 @@ class TestDoomed(TransactionTestCase):
             transaction.set_autocommit(True)
         assert names() == ["ada", "bob"]
 
-    def test_error_that_rolls_back_everything_dooms(self) -> None:
+    def test_error_that_rolls_back_everything_aborts_the_block(self) -> None:
         with pytest.raises(TransactionConflict), transaction.atomic():
             Account.objects.create(name="bob")
             try:
@@ -157,7 +157,7 @@ class TestDoomed(TransactionTestCase):
                 pass
         assert names() == ["ada"]
 
-    def test_ordinary_errors_do_not_doom(self) -> None:
+    def test_ordinary_errors_do_not_abort_the_block(self) -> None:
         with transaction.atomic():
             with pytest.raises(IntegrityError), transaction.atomic():
                 Account.objects.create(name="ada")

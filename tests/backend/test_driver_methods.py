@@ -38,7 +38,7 @@ CONNECTION = {
     "setconfig": "only what SQL means with quotes, and plans",
     "enable_load_extension, load_extension": "machine code may do anything; noted",
     "create_function, create_aggregate, create_window_function, create_collation": (
-        "local speculation alone uses them: nodes apply with connections of their own"
+        "local transactions alone use them: nodes apply with connections of their own"
     ),
     "backup": "writes another database; as its target there is no stopping it: documented",
     "serialize, getlimit, getconfig, in_transaction, total_changes": "read",
@@ -71,7 +71,7 @@ def driver() -> LockedConnection:
     return found
 
 
-class TestDoors(TransactionTestCase):
+class TestDriverMethods(TransactionTestCase):
     def refused(self, work: Callable[[], Any], match: str) -> None:
         with pytest.raises(NotReplicable, match=match):
             work()
@@ -104,7 +104,7 @@ class TestDoors(TransactionTestCase):
         before = driver().setlimit(lengths, 10_000)
         assert driver().setlimit(lengths, before) == 10_000
 
-    def test_settings(self) -> None:
+    def test_setconfig_cannot_disable_triggers_or_foreign_keys(self) -> None:
         triggers, foreign_keys, double_quotes = 1003, 1002, 1013
         for setting in (triggers, foreign_keys):
             self.refused(lambda setting=setting: driver().setconfig(setting, False), "setconfig")
@@ -178,7 +178,7 @@ class TestDoors(TransactionTestCase):
 
 
 class TestOwnConnectionOfAnIterator(TransactionTestCase):
-    def test_it_only_reads(self) -> None:
+    def test_an_iterators_connection_only_reads(self) -> None:
         Account.objects.create(name="bob")
         with closing(connection.chunked_cursor()) as cursor:
             for sql in ("PRAGMA query_only = OFF", INSERT, "BEGIN IMMEDIATE", "ATTACH '' AS mine"):

@@ -15,7 +15,7 @@ from django.utils.translation import gettext
 from raftdjango import status as cluster_status
 from raftdjango.backends.sqlite3.transactions import commit
 from raftdjango.checks.reading import NAME_PATTERN, NAME_RULE, url_problem
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.status import Health
 from raftdjango.writeset import MEMBERS_LEVEL, ChangeMember, HandOver, MemberRole, member_id
 
@@ -130,7 +130,11 @@ def _replace(alias: str, name: str, *, timeout_s: float) -> Change:
     address = status["expected"].get(name)
     if address is None:
         address = _member(status, name)["address"]
-        if _health(status)[name] is Health.GOOD or name == status["node"]:
+        # A node that has just ended is missed after two election timeouts; followers hear of it a second later.
+        missed_s = 2 * get_settings().election_timeout_ms / 1000 + 1.5
+        if name == status["node"] or not _wait(
+            alias, timeout_s, lambda now: _health(now).get(name) is not Health.GOOD, missed_s
+        ):
             raise CommandRefused(
                 gettext(
                     "Node %(name)s is in step. Stop its raftnode first, if another machine is to take its place."
@@ -288,9 +292,14 @@ def _is_gone(status: Mapping[str, Any], member: str) -> bool:
     return all(row["member"] != member for row in status["members"])
 
 
-def _wait(alias: str, timeout_s: float, condition: Callable[[dict[str, Any]], bool]) -> bool:
+def _wait(
+    alias: str,
+    timeout_s: float,
+    condition: Callable[[dict[str, Any]], bool],
+    wait_s: float | None = None,
+) -> bool:
     """Wait until the status shows it; False: not in time."""
-    deadline = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + (wait_s or WAIT_S)
     while time.monotonic() < deadline:
         try:
             if condition(cluster_status.ask(alias, timeout_s=timeout_s)):

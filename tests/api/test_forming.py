@@ -92,6 +92,7 @@ def test_a_formed_node_and_a_new_one_with_another_list_refuse_each_other() -> No
     n1, n2 = formed("n1"), node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
     assert refusal(n1, n2).code == "different_nodes"
     assert refusal(n2, n1).code == "different_nodes"
+    assert "raftctl replace n2" in refusal(n2, n1).detail, "the cluster may have grown since"
 
 
 def test_who_is_a_member_is_not_said_by_nodes_once_there_is_an_id(

@@ -27,7 +27,7 @@ SAME, OTHER = {"a": "1", "b": "2"}, {"a": "1", "b": "3"}
         (SAME, [SAME, OTHER], True, []),
         ({"a": "1"}, [SAME, SAME], False, ["b"]),
         ({**SAME, "more": "4"}, [SAME, SAME], False, ["more"]),
-        # Nobody can tell, but for what is known of this node.
+        # No majority tells, but for what is known of this node.
         (SAME, [OTHER], False, []),
         (SAME, [OTHER], True, ["b"]),
     ],
@@ -47,7 +47,10 @@ class Compared:
             name="default",
             level=4,
             role=Role.LEADER,
-            forming=SimpleNamespace(members={"n1": 0, "n2": 0}, addresses=lambda name: ()),
+            forming=SimpleNamespace(
+                members={"n1": 0, "n2": 0}, addresses=lambda name: (), is_left_out=False
+            ),
+            applier_fault="",
             cluster_time_ms=lambda: self.now_ms,
             left=[],
             copied=[],
@@ -231,3 +234,12 @@ def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
     assert told(4).data
     n.applier.state.applied_index = 6
     assert "no comparison at entry 5" in told(5).refusal
+
+
+def test_a_node_that_will_not_reach_the_entry_says_so(node: Callable[..., Compared]) -> None:
+    one, asked = node(), CopyPart(compared=9)
+    assert one.comparing.answer(asked) == CopyPart(), "it is only behind: ask again"
+    one.group.applier_fault = "the file is damaged"
+    assert "stopped applying: the file is damaged" in one.comparing.answer(asked).refusal
+    one.group.forming.is_left_out = True
+    assert "waits to be let in" in one.comparing.answer(asked).refusal

@@ -78,6 +78,13 @@ def test_a_machine_that_is_gone_is_replaced(proposed: list[Any]) -> None:
     assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
 
 
+def test_a_machine_that_has_just_ended_is_replaced_once_it_is_missed(proposed: list[Any]) -> None:
+    said = [cluster(), cluster(), cluster(n3=SILENT)]
+    with mock.patch.object(steering.cluster_status, "ask", side_effect=said):
+        steering.steer("replace", "n3", timeout_s=1, aliases=["default"])
+    assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
+
+
 def test_a_member_goes_by_its_name_whatever_the_consensus_calls_it(proposed: list[Any]) -> None:
     raftctl(cluster(n3={"member": "n3@1234abcd"}), "remove", "n3")
     assert proposed == [ChangeMember("n3@1234abcd", role=MemberRole.LEAVING)]

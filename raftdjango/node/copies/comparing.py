@@ -108,7 +108,11 @@ class Comparing:
 
     def _told(self, index: int) -> CopyPart:
         """The digests as of this entry; without data while they are made."""
+        if self._group.forming.is_left_out:
+            return CopyPart(refusal="it waits to be let into the cluster")
         with self._lock:
+            if index not in self._known and (fault := self._group.applier_fault):
+                return CopyPart(refusal=f"it has stopped applying: {fault}")
             if index not in self._known and index >= self._opened.applier.state.applied_index:
                 return CopyPart()  # It comes to that.
             if index not in self._known:

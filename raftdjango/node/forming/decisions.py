@@ -248,6 +248,11 @@ class Forming:
             raise PeerRefused("other_incarnation", _other_incarnation(peer.node_id))
         if peer.forming != me.forming and not (me.cluster and peer.cluster):
             self._is_outside = self._is_outside or bool(peer.cluster)
+            if self.is_left_out:
+                raise PeerRefused(
+                    "different_nodes",
+                    f"This {self.left_out}. If it is one of the first members, give it their RAFTDJANGO['NODES'].",
+                )
             told = peer_nodes()
             theirs = describe(told) if told else "another list"
             raise PeerRefused(

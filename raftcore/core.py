@@ -240,7 +240,7 @@ class RaftCore:
                 handing_over.deadline_ms if handing_over else None,
                 node.leading.gathered_due_ms,
             ]
-        return min((at_ms for at_ms in due if at_ms is not None), default=None)
+        return min([at_ms for at_ms in due if at_ms is not None], default=None)
 
     def handle_timer(self, now_ms: int) -> None:
         """Do what is due.  Harmless at any time."""

@@ -43,6 +43,8 @@ def majority(size: int) -> int:
 
 def reached(membership: Membership, value_of: Callable[[NodeId], int]) -> int:
     """The greatest value that a quorum has reached: of match indexes, the index they all hold."""
+    if not membership.voters_outgoing:
+        return _majority_value(map(value_of, membership.voters))
     return min(_majority_value(map(value_of, half)) for half in halves(membership))
 
 

@@ -18,10 +18,14 @@ if TYPE_CHECKING:
 class MembershipHistory:
     """Memberships by the index where each came into force."""
 
-    __slots__ = ("_history",)
+    __slots__ = ("_history", "current", "index")
 
     def __init__(self, first: Membership, index: int = 0) -> None:
         self._history: list[tuple[int, Membership]] = [(index, first)]
+        self.current = first
+        """The one in force."""
+        self.index = index
+        """Of the entry that holds it; 0 for `bootstrap`."""
 
     @classmethod
     def of(cls, reader: LogReader, bootstrap: Membership) -> MembershipHistory:
@@ -47,16 +51,6 @@ class MembershipHistory:
         return cls(snapshot.membership, snapshot.membership_index)
 
     @property
-    def current(self) -> Membership:
-        """The one in force."""
-        return self._history[-1][1]
-
-    @property
-    def index(self) -> int:
-        """Of the entry that holds it; 0 for `bootstrap`."""
-        return self._history[-1][0]
-
-    @property
     def previous(self) -> Membership:
         """The one before it, which returns if that entry is cut off; the first is its own
         predecessor."""
@@ -65,11 +59,13 @@ class MembershipHistory:
     def append(self, entry: Entry) -> None:
         """A MEMBERSHIP entry was appended."""
         self._history.append((entry.index, decode_membership(entry.data)))
+        self.index, self.current = self._history[-1]
 
     def truncate(self, first: int) -> None:
         """Entries from `first` on were cut off; the log's first membership always stays."""
         while self._history[-1][0] >= first:
             self._history.pop()
+        self.index, self.current = self._history[-1]
 
     def at(self, index: int) -> tuple[int, Membership]:
         """The membership at this index of the log, and the index of its entry."""

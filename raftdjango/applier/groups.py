@@ -57,7 +57,7 @@ def groups(entries: Sequence[LogEntry]) -> Iterator[tuple[Group, bool | None]]:
             yield [(entry, command)], False
             group = []
         elif isinstance(body, WriteSet) and (
-            body.foreign_keys_off or any(type(each) is Statement for each in body.operations)
+            body.foreign_keys_off or Statement in map(type, body.operations)
         ):
             if group:
                 yield group, None

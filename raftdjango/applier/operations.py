@@ -107,7 +107,7 @@ class Operations:
         self.given_keys.clear()
         self._keys_chosen.clear()
         operations = write_set.operations
-        self._statements = any(type(operation) is Statement for operation in operations)
+        self._statements = Statement in map(type, operations)
         position = 0
         while position < len(operations):
             first = operations[position]
@@ -256,81 +256,67 @@ class Operations:
     # Blind ---------------------------------------------------------------------------------------
 
     def _blind_inserts(self, operations: Sequence[BlindInsert]) -> None:
-        plan = self.plan(operations[0].table)
-        if operations[0].without_key:
-            self._inserts_without_keys(plan, operations)
-            return
-        self._insert_blindly(plan, operations)
-
-    def _insert_blindly(self, plan: Plan, operations: Sequence[BlindInsert]) -> None:
         first = operations[0]
-        self._check_key_choice(plan, operations)
-        asked = (*(plan.table.columns[place] for place in first.returning), *first.returning_names)
-        # Foreign keys among columns that are left to their defaults are learnt from the row itself.
-        known = not plan.outgoing or plan.knows_references(first.columns)
-        columns = () if known else (*plan.table.columns, *plan.extra)
-        sql = plan.insert(first.columns, (*asked, *columns))
-        self.changed.add(plan.table.name)
-        self.row_count = 1
-        if asked or columns:
-            for each in operations:
-                (row,) = self._cursor.execute(sql, each.values).fetchall()
-                if asked:
-                    self.rows.append(row[: len(asked)])
-                if columns:
-                    self.references.written(plan, (row[len(asked) :],))
-        elif len(operations) == 1:
-            self._cursor.execute(sql, first.values)
+        plan = self.plan(first.table)
+        table = plan.table
+        asked = (*[table.columns[place] for place in first.returning], *first.returning_names)
+        if first.without_key:
+            keys = self._give_keys(plan, len(operations))
+            columns = (*first.columns, *table.key)
+            rows = [(*each.values, key) for key, each in zip(keys, operations, strict=True)]
+            if first.returning == table.key and not first.returning_names:
+                asked = ()  # SQLite is asked only for what it alone knows.
+                self.rows.extend(zip(keys))
         else:
-            self._cursor.executemany(sql, [each.values for each in operations])
-        if plan.outgoing and known:
-            rows = [plan.spread(each.columns, each.values) for each in operations]
-            self.references.written(plan, rows)
+            columns, rows = first.columns, [each.values for each in operations]
+        self._check_key_choice(plan, columns, rows)
+        self._insert_rows(plan, columns, rows, asked)
         for each in operations:
             if each.expected_rows not in (None, 1):
-                raise conflict(plan.table, (), ROWS)
+                raise conflict(table, (), ROWS)
+        if first.without_key and (declared := plan.declared) and declared.autoincrement:
+            self._next_keys[table.name] = keys.stop
 
-    def _inserts_without_keys(self, plan: Plan, operations: Sequence[BlindInsert]) -> None:
-        name, count = plan.table.name, len(operations)
+    def _give_keys(self, plan: Plan, count: int) -> range:
+        name = plan.table.name
         first = self._next_keys.pop(name, INTEGER_MAX)
         if first + count > INTEGER_MAX:
             first = choose(self._cursor, self._schema, name, count)
-        like = operations[0]
-        columns = (*like.columns, *plan.table.key)
-        # SQLite is asked only for what it alone knows.
-        known = like.returning == plan.table.key and not like.returning_names
-        returning = () if known else like.returning
-        self._insert_blindly(
-            plan,
-            [
-                BlindInsert(
-                    each.table,
-                    columns,
-                    (*each.values, key),
-                    returning,
-                    each.returning_names,
-                    each.expected_rows,
-                )
-                for key, each in enumerate(operations, first)
-            ],
-        )
-        if known:
-            self.rows.extend((key,) for key in range(first, first + count))
         self.given_keys.add(name)
-        if plan.declared is not None and plan.declared.autoincrement:
-            self._next_keys[name] = first + count
+        return range(first, first + count)
 
-    def _check_key_choice(self, plan: Plan, operations: Sequence[BlindInsert]) -> None:
+    def _insert_rows(
+        self, plan: Plan, columns: tuple[int, ...], rows: Sequence[Row], asked: tuple[str, ...]
+    ) -> None:
+        # Foreign keys among columns that are left to their defaults are learnt from the row itself.
+        known = not plan.outgoing or plan.knows_references(columns)
+        whole = () if known else (*plan.table.columns, *plan.extra)
+        sql = plan.insert(columns, (*asked, *whole))
+        self.changed.add(plan.table.name)
+        self.row_count = 1
+        if asked or whole:
+            for values in rows:
+                (row,) = self._cursor.execute(sql, values).fetchall()
+                if asked:
+                    self.rows.append(row[: len(asked)])
+                if whole:
+                    self.references.written(plan, (row[len(asked) :],))
+        else:
+            self._cursor.executemany(sql, rows)
+        if plan.outgoing and known:
+            self.references.written(plan, [plan.spread(columns, values) for values in rows])
+
+    def _check_key_choice(self, plan: Plan, columns: tuple[int, ...], rows: Sequence[Row]) -> None:
         """Behind the highest key there is, SQLite draws one at random, or says the disk is full."""
-        place, columns = plan.table.key[0], operations[0].columns
+        place = plan.table.key[0]
         if place in columns:
             at = columns.index(place)
-            if all(each.values[at] is not None for each in operations):
+            if None not in [row[at] for row in rows]:
                 return
         declared = plan.declared
         if declared is None or not declared.integer_key:
             return
-        if highest_key(self._schema, declared) + len(operations) > INTEGER_MAX:
+        if highest_key(self._schema, declared) + len(rows) > INTEGER_MAX:
             message = f"table {plan.table.name} has no keys left"
             raise Rejected(
                 Verdict(VerdictKind.OPERATIONAL_ERROR, table=plan.table.name, message=message)

@@ -36,7 +36,7 @@ class Table:
 
     def key_of(self, row: Row) -> Row:
         """The primary key of a whole row."""
-        return tuple(row[position] for position in self.key)
+        return tuple([row[position] for position in self.key])
 
 
 @dataclass(frozen=True, slots=True)

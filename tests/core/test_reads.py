@@ -142,7 +142,7 @@ def test_a_joint_configuration_needs_both_majorities():
     leading = node.core._node.leading
     for name in "de":
         leading.progress[name] = type(leading.progress["b"])(2, leading.next_session())
-    node.core._node.log._memberships._history[-1] = (1, joint)
+    node.core._node.log._memberships.current = joint
     read = node.read()
     answer_heartbeat(node, "b")
     assert node.reads == {}

@@ -306,6 +306,8 @@ class World:
 
     def on_end(self, machine: Machine, why: str) -> None:
         """A raftnode has ended by itself or in good order; its supervisor starts it again."""
+        if machine not in self.machines and "was removed" in why:
+            return  # An earlier fault has started it once more.
         if machine.name in self.leaving and "was removed" in why:
             self._is_gone(machine)
             return

@@ -103,7 +103,7 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
     def _field_without_key(self) -> Any:
         """The auto field whose values this statement leaves to the database."""
         field = self.query.get_meta().auto_field
-        if field is None or any(field is given for given in self.query.fields):
+        if field is None or id(field) in map(id, self.query.fields):
             return None
         # A subclass may store something else, which SQLite does not count up.
         ordinary = type(field) in ORDINARY_KEYS or field.db_type(self.connection) == "integer"
@@ -140,17 +140,21 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
         shape = replication.insert_shape(self.query.get_meta().db_table, columns)
         if shape is None:
             return ()
-        known = not self.returning_fields or self._known_keys() is not None
-        returning = [] if known else [field.column for field in self.returning_fields or ()]
+        returning = [field.column for field in self.returning_fields or ()]
+        if returning and self._known_keys() is not None:
+            returning = []
         operations = [blind.insert_operation(shape, row, returning) for row in rows]
         return () if None in operations else tuple(operations)  # type: ignore[arg-type]
 
+    def _returns_key_alone(self) -> bool:
+        auto_field, asked = self.query.get_meta().auto_field, self.returning_fields or ()
+        return auto_field is not None and len(asked) == 1 and asked[0].column == auto_field.column
+
     def _known_keys(self) -> Any:
         """The answer where it is only the integer key, which is stored as it was given."""
-        auto_field = self.query.get_meta().auto_field
-        asked = self.returning_fields or ()
-        if auto_field is None or len(asked) != 1 or asked[0].column != auto_field.column:
+        if self._key_field is not None or not self._returns_key_alone():
             return None
+        auto_field = self.query.get_meta().auto_field
         assert self._rows
         fields, rows = self._rows
         place = [field.column for field in fields].index(auto_field.column)
@@ -161,6 +165,8 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
         """What a blind insert gives to user code."""
         if not self.returning_fields:
             return []
+        if type(self._key_field) in ORDINARY_KEYS and self._returns_key_alone():
+            return list(verdict.rows)  # Integers, for which Django has no converters.
         table = operations[0].table
         answer = self._known_keys()
         if answer is None:

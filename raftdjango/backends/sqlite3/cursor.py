@@ -195,7 +195,9 @@ def kept(params: Any) -> Any:
     if isinstance(params, (list, tuple)):
         if _STORED.issuperset(map(type, params)):
             return tuple(params)
-        return tuple([_bytes_or(_adapt(value)) for value in params])
+        return tuple(
+            [each if type(each) in _STORED else _bytes_or(_adapt(each)) for each in params]
+        )
     return params
 
 

@@ -159,18 +159,21 @@ class Consensus:
 
     def _carry_out(self, effects: Sequence[Effect]) -> None:
         # What peers are to write leaves before this node begins to write it, too.
+        has_sent = False
         for effect in effects:
             if isinstance(effect, Send):
                 if effect.after <= self._persisted:
                     self._send(effect.to, effect.message)
+                    has_sent = True
                 else:
                     self._hold(effect)
-        self._flush()
+        if has_sent:
+            self._flush()
         reads: list[ReadReady | ReadRefused] = []
         for effect in effects:
             if isinstance(effect, Apply):
                 self._apply(effect.entries)
-            elif isinstance(effect, ReadReady | ReadRefused):
+            elif isinstance(effect, (ReadReady, ReadRefused)):
                 reads.append(effect)
             elif not isinstance(effect, Send):
                 self._carry_out_now(effect)

@@ -50,30 +50,21 @@ def size_of(item: PeerItem) -> int:
 
 def make_batch(items: Iterable[PeerItem], *, forming: Nodes = ()) -> pb.Batch:
     """`items` in one message; `forming` says which configuration the sender would form from."""
-    raft, later, forwards, answers, turns, facts = [], [], [], [], [], None
+    batch = pb.Batch()
     for item in items:
         if isinstance(item, Forward):
-            forwards.append(pb.Forward(proposal_id=item.proposal_id, command=item.command))
+            batch.forwards.add(proposal_id=item.proposal_id, command=item.command)
         elif isinstance(item, pb.ForwardAnswer):
-            answers.append(item)
+            batch.answers.append(item)
         elif isinstance(item, pb.Turn):
-            turns.append(item)
+            batch.turns.append(item)
         elif isinstance(item, pb.MemberFacts):
-            facts = item  # the latest says all
-        elif isinstance(item, LATER):
-            later.append(encode_message(item))
+            batch.facts.CopyFrom(item)  # the latest says all
         else:
-            raft.append(encode_message(item))
-    nodes = [pb.Node(id=node_id, url=url) for node_id, url in forming]
-    return pb.Batch(
-        raft=raft,
-        later=later,
-        forwards=forwards,
-        answers=answers,
-        turns=turns,
-        forming=nodes,
-        facts=facts,
-    )
+            (batch.later if isinstance(item, LATER) else batch.raft).append(encode_message(item))
+    for node_id, url in forming:
+        batch.forming.add(id=node_id, url=url)
+    return batch
 
 
 def encode_batch(items: Iterable[PeerItem], *, forming: Nodes = ()) -> bytes:

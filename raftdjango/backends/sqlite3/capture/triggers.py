@@ -160,7 +160,9 @@ class Capture:
 
     def follows_view(self) -> bool:
         """In a transaction that only reads: whether specs belong to its view, or can be had from there."""
-        if not self.is_current and not self._made_triggers:
+        if self.is_current:
+            return True
+        if not self._made_triggers:
             self._forget_schema()
         return self.is_current
 

@@ -96,10 +96,10 @@ def _storage(value: Any) -> Value:
 
 def numbers_in(row: Row, places: Sequence[int]) -> Row:
     """The row with numbers for the texts at these places that look like some."""
-    found = [at for at in places if type(row[at]) is str and not is_exact(str(row[at]))]
-    if not found:
-        return row
-    return tuple(_number(str(value)) if at in found else value for at, value in enumerate(row))
+    for at in places:
+        if type(value := row[at]) is str and not is_exact(value):
+            row = (*row[:at], _number(value), *row[at + 1 :])
+    return row
 
 
 @lru_cache(maxsize=10_000)
@@ -152,7 +152,7 @@ def insert_operation(
     except NotLiteral:
         return None
     columns = shape.columns
-    lacks_key = any(row[place] is None for place in shape.key)
+    lacks_key = None in [row[place] for place in shape.key]
     if lacks_key:
         if not shape.may_lack_key:
             return None
@@ -298,7 +298,7 @@ def _keys(quoted: Quoted, parameters: Sequence[Any]) -> tuple[Row, ...] | None:
     """The keys themselves, each once."""
     values = storage_row(parameters)
     if quoted.source.key[0] in quoted.numeric:
-        values = numbers_in(values, range(len(values)))
+        values = tuple([numbers_in((key,), (0,))[0] for key in values])
     keys = dict.fromkeys(values)
     if None in keys:
         return None  # `= NULL` is true for no row; the applier would have to know.

@@ -203,9 +203,10 @@ class Reservation:
                 break
             block.keys[name], block.keys_leased[name] = leased, size
             keys = self._unused(leased)
-            # Rows of its own with chosen keys may lie in the way.
-            above = self._last()
-            size = max(size, above + 1 - leased.stop + count)
+            if len(keys) < count:
+                # Rows of its own with chosen keys lie in the way.
+                above = self._last()
+                size = max(size, above + 1 - leased.stop + count)
         if len(keys) < count:
             raise OperationalError(with_remedy(f"table {name} {NO_KEYS_LEFT}"))
         return keys[:count]

@@ -191,12 +191,12 @@ class Waiting:
 
     def _check(self, rules: Rules, row: Row) -> None:
         """Make sure that the table takes the row, unique values aside."""
-        if any(row[place] is None for place in rules.required):
+        if None in [row[place] for place in rules.required]:
             raise _Unsure
-        if any(type(row[place]) in _NUMBERS for place in rules.texts):
-            raise _Unsure  # Constraints are of the texts that SQLite makes of them.
         for place in rules.texts:
-            if isinstance(value := row[place], str) and not value.isascii():
+            if type(value := row[place]) in _NUMBERS:
+                raise _Unsure  # Constraints are of the texts that SQLite makes of them.
+            if isinstance(value, str) and not value.isascii():
                 value.encode()  # SQLite takes no lone surrogates.
         connection = self._transaction.connection
         if rules.broken_sql and connection.execute(rules.broken_sql, row).fetchall():

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
 
+from raftcore.codec import encode_membership
 from raftcore.errors import Malformed
 from raftcore.messages import AppendEntries, Heartbeat
-from raftcore.types import Entry, EntryKind
+from raftcore.types import Entry, EntryKind, Membership
 from raftdjango.node.peers import batches
 from raftdjango.node.peers.batches import HEAD_BYTES, Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.peers.peer_pb2 import Batch, ForwardAnswer, Fragment, MemberFacts
@@ -61,6 +63,14 @@ def test_both_forms_give_the_same_items(
 
 def test_entries_and_commands_of_many_pieces() -> None:
     items = [append(b"a" * 1_200_000, b"b", b"c" * 700_000), Forward(b"id", b"d" * 900_000)]
+    assert joined(cut(items)) == items
+
+
+def test_a_membership_among_the_entries_of_a_large_batch() -> None:
+    """A machine that joins a busy cluster gets its own admission so."""
+    data = encode_membership(Membership(frozenset({"n1"}), learners=frozenset({"n2"})))
+    large = append(b"a" * 300_000)
+    items = [replace(large, entries=(*large.entries, Entry(6, 2, EntryKind.MEMBERSHIP, 1, data)))]
     assert joined(cut(items)) == items
 
 

@@ -11,7 +11,7 @@ import requests
 
 from raftdjango.api.views import JOIN_S
 from raftdjango.node.forming.decisions import PeerRefused
-from raftdjango.node.peers.batches import decode_batch, encode_batch, nodes_of
+from raftdjango.node.peers.batches import Assembly, cut, decode_batch, encode_batch, nodes_of
 from raftdjango.node.peers.calls import UNREACHABLE, CallRefused, Reply
 from raftdjango.node.peers.peer_pb2 import Batch, Join
 from raftdjango.node.versions import versions
@@ -20,6 +20,8 @@ from tests.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 
 LOST_S = 1.0
 """After so long without an answer a peer counts as gone."""
+LARGE_BYTES = 1000
+"""Longer batches travel in the form of large ones."""
 OTHER_CONNECTION = 0.05
 """So many requests may overtake others."""
 
@@ -150,7 +152,11 @@ class Request:
         answer = transport.identity
         try:
             transport.admit(self._identity, nodes_of(content))
-            transport.take(self._identity, decode_batch(content))
+            items = decode_batch(content)
+            if len(self._batch) > LARGE_BYTES:
+                assembly = Assembly(2 * len(self._batch))
+                *_, items = (assembly.add(Batch.FromString(each).fragment) for each in cut(items))
+            transport.take(self._identity, items)
         except PeerRefused as error:
             answer = CallRefused(error.code, error.detail, answer, served.applied_index)
         if not self._network.loses(receiver.name, self._sender.name):

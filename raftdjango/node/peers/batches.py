@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 from raftcore.codec import decode_message, encode_message
 from raftcore.errors import Malformed
 from raftcore.messages import AppendEntries, ReadIndex, ReadIndexResponse
+from raftcore.types import EntryKind
 from raftdjango.node.peers import peer_pb2 as pb
 from raftdjango.node.peers.port import Forward
 
@@ -120,8 +121,12 @@ def _parts(items: Iterable[PeerItem], forming: Nodes) -> list[bytes]:
     for item in items:
         if isinstance(item, AppendEntries):
             entries += [entry.data for entry in item.entries]
-            bare = tuple([replace(entry, data=b"") for entry in item.entries])
-            short.append(replace(item, entries=bare))
+            # A membership stays in the batch as well: the receiver checks it when it decodes that.
+            bare = [
+                entry if entry.kind is EntryKind.MEMBERSHIP else replace(entry, data=b"")
+                for entry in item.entries
+            ]
+            short.append(replace(item, entries=tuple(bare)))
         elif isinstance(item, Forward):
             commands.append(item.command)
             short.append(replace(item, command=b""))

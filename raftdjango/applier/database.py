@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import time
 from contextlib import closing
@@ -76,9 +77,12 @@ def copy_database(
 
     def step(status: int, remaining: int, total: int) -> None:
         progress(total - remaining, total)
-        time.sleep(pause_s)
+        if pause_s:
+            # Written out all at once, the copy would hold up the log's syncs for seconds.
+            os.fsync(file.fileno())
+            time.sleep(pause_s)
 
-    with closing(sqlite3.connect(path, isolation_level=None)) as target:
+    with closing(sqlite3.connect(path, isolation_level=None)) as target, path.open("rb") as file:
         # An unfinished copy is worthless, so it needs no journal.
         target.execute("PRAGMA journal_mode = OFF")
         target.execute("PRAGMA synchronous = OFF")

@@ -116,9 +116,12 @@ class Copies:
 
     def _replace(self, copy: _Copy | None) -> None:
         with self._lock:
-            if self._copy is not None:
-                os.close(self._copy.descriptor)
-            self._copy = copy
+            before, self._copy = self._copy, copy
+        if before is not None:
+            # Freeing a gigabyte takes a second, in which the loop would miss its heartbeats.
+            threading.Thread(
+                target=os.close, args=(before.descriptor,), name="raft-copy", daemon=True
+            ).start()
 
     def _make(self, index_min: int) -> None:
         try:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import os
 import sqlite3
 import threading
 import time
@@ -210,6 +211,7 @@ class Taking:
                 if not part.data:
                     raise Useless("it ends too early")
                 file.write(part.data)
+                os.fsync(file.fileno())  # Piece by piece: other groups' logs use this disk.
                 digest.update(part.data)
                 offset += len(part.data)
                 if time.monotonic() - told > PROGRESS_S:

@@ -1,4 +1,4 @@
-"""A cluster whose database has a size to begin with: a backup that was filled up is restored."""
+"""Gives a cluster a large database, or many entries."""
 
 from __future__ import annotations
 
@@ -7,10 +7,23 @@ import sqlite3
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING
 
 from benchmarks.systems import ROOT
+from raftdjango.client import proposal_ids
+from raftdjango.writeset import (
+    BlindInsert,
+    Command,
+    Pins,
+    Statement,
+    Table,
+    VerdictKind,
+    WriteSet,
+    encode_command,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -18,6 +31,7 @@ if TYPE_CHECKING:
     from benchmarks.systems import RaftDjango
 
 ROW_BYTES = 1000
+CLIENTS = 100
 
 
 def raftctl(system: RaftDjango, *arguments: str) -> float:
@@ -49,3 +63,26 @@ def begin_with(system: RaftDjango, size: int) -> None:
     fill(file, size)
     raftctl(system, "restore", str(file), "--yes")
     file.unlink()
+
+
+def write_entries(system: RaftDjango, count: int) -> None:
+    """Add so many entries of one short row each, without the ORM, which would take most of the time."""
+    leader = system.node_of("leader", 0)
+
+    def propose(write_set: WriteSet, times: int) -> int:
+        with closing(system.client(leader)) as client:
+            for _ in range(times):
+                command = Command(proposal_ids.next(), client.cluster_time_ms() + 60_000, write_set)
+                outcome = client.propose(command.proposal_id, encode_command(command), timeout_s=60)
+                assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+        return outcome.log_index
+
+    sql = "CREATE TABLE IF NOT EXISTS short (id integer PRIMARY KEY AUTOINCREMENT, body text)"
+    version = propose(
+        WriteSet(0, (Statement(sql, (), Pins(bytes(16), "2026-01-01 00:00:00.000")),)), 1
+    )
+    row = BlindInsert(Table("short", ("id", "body"), (0,)), (1,), ("x" * 100,), without_key=True)
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        list(
+            pool.map(partial(propose, WriteSet(version, (row,))), [-(-count // CLIENTS)] * CLIENTS)
+        )

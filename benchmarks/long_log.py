@@ -18,7 +18,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Self
 
-from benchmarks.filling import begin_with
+from benchmarks.filling import begin_with, write_entries
 from benchmarks.processes import wait_until
 from benchmarks.run import Writers
 from benchmarks.systems import RaftDjango
@@ -67,13 +67,14 @@ def write(system: RaftDjango, fill: str, fillers: int, seconds: float) -> list[t
     return list(zip(accumulate(latencies, initial=began), latencies, strict=False))
 
 
-def restart(system: RaftDjango) -> float:
-    """Kill all nodes at once, start them, and wait until all are ready; seconds."""
-    for process in system.processes.values():
+def restart(system: RaftDjango, *nodes: int) -> float:
+    """Kill these nodes at once, start them, and wait until all are ready; seconds."""
+    for node in nodes:
+        process = system.processes[f"raftnode {node + 1}"]
         process.kill()
         process.wait()
     began = time.monotonic()
-    system.run()
+    system.run(*nodes)
     wait_until(lambda: all(system.status(n).get("ready") for n in range(3)), "all to be ready")
     return time.monotonic() - began
 
@@ -92,7 +93,8 @@ def replace(system: RaftDjango, size: int) -> tuple[float, list[tuple[float, flo
         system.run(node, options=["--join"])
         writes = pool.submit(write, system, "create", 0, JOIN_S + size / JOIN_MIB_S)
         wait_until(lambda: system.status(node).get("ready"), "the new machine to be ready", 600)
-        return time.monotonic() - began, writes.result()
+        ready = time.monotonic()
+        return ready - began, [each for each in writes.result() if each[0] < ready]
 
 
 def after_restart(system: RaftDjango) -> str:
@@ -101,7 +103,7 @@ def after_restart(system: RaftDjango) -> str:
     size = (system.folder / "n1" / "db.sqlite3").stat().st_size
     return (
         f"| {status['last_index']:,} | {size >> 20} | {status['log_bytes'] >> 20} |"
-        f" {restart(system):.1f} |"
+        f" {restart(system, system.node_of('follower', 0)):.1f} | {restart(system, 0, 1, 2):.1f} |"
     )
 
 
@@ -116,6 +118,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.long_log", description=__doc__)
     parser.add_argument(
         "--begin", type=int, default=0, metavar="MIB", help="size of the database at first"
+    )
+    parser.add_argument(
+        "--entries",
+        type=int,
+        nargs="+",
+        default=[],
+        help="add so many small ones at first, in steps",
     )
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=40.0, help="of each round")
@@ -135,8 +144,12 @@ def main() -> None:
         system.start()
         if options.begin:
             begin_with(system, options.begin)
-        print("| entries ever | database, MiB | log, MiB | restart of all, s |\n|---|---|---|---|")
-        print(after_restart(system), flush=True)
+        print(
+            "| entries ever | database, MiB | log, MiB | restart of a follower, s | of all, s |\n|---|---|---|---|---|"
+        )
+        for count in options.entries:
+            write_entries(system, count)
+            print(after_restart(system), flush=True)
         for _ in range(options.rounds):
             with Beginnings(system) as beginnings:
                 writes = write(system, options.fill, options.fillers, options.seconds)
@@ -150,11 +163,13 @@ def main() -> None:
         seconds, writes = replace(system, options.begin)
         joining = [latency for _, latency in writes]
         print(f"\nA machine that joins is ready after {seconds:.1f} s.")
-    print("\n| single writes | number | p50 ms | p99 ms |\n|---|---|---|---|")
+    print("\n| single writes | number | p50 ms | p99 ms | longest ms |\n|---|---|---|---|---|")
     kinds = (("while a node compacts", during), ("while a machine joins", joining), ("else", else_))
     for name, latencies in kinds:
         middle, late = percentile(latencies, 50), percentile(latencies, 99)
-        print(f"| {name} | {len(latencies):,} | {middle} | {late} |")
+        print(
+            f"| {name} | {len(latencies):,} | {middle} | {late} | {1000 * max(latencies, default=0):.0f} |"
+        )
 
 
 if __name__ == "__main__":

@@ -174,6 +174,14 @@ class Operations:
             kind = VerdictKind.CONSTRAINT_CONFLICT if captured else VerdictKind.INTEGRITY_ERROR
             raise Rejected(Verdict(kind, table=violated.child, message=MESSAGE))
 
+    def _execute_many(self, sql: str, rows: Sequence[Row]) -> None:
+        if len(rows) == 1:
+            self._cursor.execute(sql, rows[0])
+        else:
+            # On a cursor of its own.  One that lives on keeps the statement, and then closing the connection
+            # leaves the file open and SQLite's write-ahead log beside it.
+            self._cursor.connection.executemany(sql, rows)
+
     # Captured ------------------------------------------------------------------------------------
 
     def _certify(self, plan: Plan, key: Row, before: bytes) -> Row:
@@ -205,10 +213,7 @@ class Operations:
 
     def _inserts(self, operations: Sequence[Insert]) -> None:
         plan = self.plan(operations[0].table)
-        if len(operations) == 1:
-            self._cursor.execute(plan.insert_whole, operations[0].row)
-        else:
-            self._cursor.executemany(plan.insert_whole, [each.row for each in operations])
+        self._execute_many(plan.insert_whole, [each.row for each in operations])
         self.changed.add(plan.table.name)
         if plan.outgoing:
             rows = [self._reread(plan, each.row) for each in operations]
@@ -302,7 +307,7 @@ class Operations:
                 if whole:
                     self.references.written(plan, (row[len(asked) :],))
         else:
-            self._cursor.executemany(sql, rows)
+            self._execute_many(sql, rows)
         if plan.outgoing and known:
             self.references.written(plan, [plan.spread(columns, values) for values in rows])
 

@@ -274,7 +274,7 @@ class SocketClient:
             stream = self._stream = Stream(self._path, deadline)
         except ConnectionLost as lost:
             missing = isinstance(lost.__cause__, FileNotFoundError)  # which the path says already
-            why = self._no_raftnode if missing else f"{self._nobody} ({lost})"
+            why = self._no_raftnode if missing else f"{self._no_raftnode} ({lost})"
             raise ConnectionLost(never_answers(self._path, self._database) or why) from lost
         state = local_state(self._database)
         request = channel_pb2.Request()

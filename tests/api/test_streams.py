@@ -294,27 +294,3 @@ def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch)
             await n1.stop()
 
     asyncio.run(main())
-
-
-def test_the_commit_index_waits_for_entries_unless_workers_wait_for_it() -> None:
-    def commit(index: int) -> AppendEntries:
-        return AppendEntries(1, "n1", index, 1, (), index, 1)
-
-    async def main() -> None:
-        async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            await until(lambda: n1.transport._links["n2"].entries.own)
-            n1.transport.send("n2", commit(1))
-            n1.transport.send("n2", commit(2))
-            n1.transport.send("n2", LARGE)
-            n1.transport.send("n2", commit(3))
-            n1.transport.send("n2", commit(4))
-            await until(lambda: len(n2.group.items) == 2)
-            assert n2.group.items == [LARGE, commit(4)]
-            n2.transport.send("n1", Forward(b"id", b"command"))
-            await until(lambda: n1.group.items)
-            n1.transport.send("n2", commit(5))
-            n1.transport.send("n2", commit(6))
-            await until(lambda: len(n2.group.items) == 4)
-            assert n2.group.items[2:] == [commit(5), commit(6)]
-
-    asyncio.run(main())

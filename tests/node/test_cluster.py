@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftcore.protocol import gathering
 from raftcore.types import Role
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
@@ -357,3 +358,14 @@ def test_everything_survives_a_crash_of_all(cluster):
     cluster.level()
     for name in cluster.names:
         assert [key for key, _ in cluster.rows(name)] == acknowledged
+
+
+def test_a_follower_whose_workers_write_gets_the_commit_at_once(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hurried = []
+    monkeypatch.setattr(gathering, "hurry", lambda node, member: hurried.append(member))
+    name = followers(cluster)[0]
+    for key in range(1, 11):
+        write(cluster, cluster.client(name), key)
+    assert hurried.count(name) >= 10

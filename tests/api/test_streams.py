@@ -294,3 +294,15 @@ def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch)
             await n1.stop()
 
     asyncio.run(main())
+
+
+def test_a_way_that_is_stopped_just_after_it_opened_opens_no_more() -> None:
+    async def main() -> None:
+        async with running(make_node("n1"), make_node("n2")) as (n1, _):
+            way = n1.transport._links["n2"].entries
+            await until(lambda: way.own)
+            way.own.end()
+            way.stop()
+            await until(way._task.done)
+
+    asyncio.run(main())

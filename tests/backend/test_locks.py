@@ -145,18 +145,14 @@ class TestConfirm(TransactionTestCase):
     def test_a_lock_lost_between_confirm_and_commit(self) -> None:
         """The log decides, whatever the block saw."""
         old = place()
-        propose = InProcessClient.propose
+        client = connection.replication.client  # type: ignore[attr-defined]
 
-        def too_late(client: InProcessClient, *args: Any, **options: Any) -> Any:
-            if threading.current_thread() is not threading.main_thread():
-                return propose(
-                    client, *args, **options
-                )  # It renews the lock of a test that is over.
+        def too_late(*args: Any, **options: Any) -> Any:
             patch.undo()
             # As if the claim had ended early: no check rests on it.
             connection.replication.claims.give_back()  # type: ignore[attr-defined]
             elsewhere(lambda: LockPlace.objects.all().delete())
-            return propose(client, *args, **options)
+            return client.propose(*args, **options)
 
         patch = pytest.MonkeyPatch()
         self.addCleanup(patch.undo)
@@ -164,7 +160,7 @@ class TestConfirm(TransactionTestCase):
             with transaction.atomic():
                 Account.objects.create(name="late")
                 old.confirm()
-                patch.setattr(InProcessClient, "propose", too_late)
+                patch.setitem(vars(client), "propose", too_late)
         assert not Account.objects.exists()
 
     def test_a_renewal_waits_for_the_block(self) -> None:

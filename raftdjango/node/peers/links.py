@@ -284,7 +284,9 @@ class Way:
         self.own.begin(opened.writer, opened.data)
         self.flush()
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._ended.wait(), SETTLED_S)
+            # Not wait_for(): in Python 3.11 it drops a cancellation that comes with the event.
+            async with asyncio.timeout(SETTLED_S):
+                await self._ended.wait()
             return  # Most likely the peer lets this node in no more, and has said why.
         self._peer.is_up(self.name)
         await self._ended.wait()

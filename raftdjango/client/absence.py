@@ -14,7 +14,7 @@ import time
 from typing import TYPE_CHECKING
 
 from raftdjango.node.registry import waits_for_itself
-from raftdjango.right_of_way.lock_file import FILE_NAME
+from raftdjango.right_of_way.order import FILE_NAME
 from raftdjango.rights import RUN_AS_ONE, closed, explained, owner_of, this_user
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from raftdjango.node.data_dir import check_socket_path, open_identity
 from raftdjango.node.database import check_file, check_state, read_members, remember_shown
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.forming.decisions import Forming
-from raftdjango.right_of_way.lock_file import FILE_NAME, RightOfWay
+from raftdjango.right_of_way.order import FILE_NAME, RightOfWay
 from raftdjango.rights import closed, explained, this_user
 
 if TYPE_CHECKING:

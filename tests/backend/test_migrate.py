@@ -20,7 +20,7 @@ from django.test import TestCase, TransactionTestCase
 from raftdjango.backends.sqlite3.transactions import migration_lock
 from raftdjango.backends.sqlite3.transactions.migration_lock import HeldLock
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
-from raftdjango.right_of_way.lock_file import RightOfWay
+from raftdjango.right_of_way.order import RightOfWay
 from raftdjango.writeset import Statement, WriteSet, decode_command
 from tests.backend.helpers import elsewhere, raw, together
 from tests.backend.models import Tag

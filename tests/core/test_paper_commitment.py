@@ -61,7 +61,7 @@ def test_a_new_leader_appends_an_entry_of_its_own_term():
     assert (last.index, last.term, last.kind, last.data) == (3, 2, EntryKind.NOOP, b"")
 
 
-def test_commit_index_is_recomputed_from_everybody():
+def test_commit_index_is_recomputed_from_all_voters():
     # Neither the order of acknowledgements nor how far each jumps makes a difference.
     node = leader(voters="abcde")
     for index in range(6):

@@ -224,7 +224,7 @@ def test_requests_for_votes_are_repeated_to_those_who_have_not_answered():
     assert node.take()[0] == RequestVote(1, "a", 0, 0)
 
 
-def test_a_new_leader_speaks_to_everybody_at_once():
+def test_a_new_leader_speaks_to_all_members_at_once():
     # "Upon election: send initial empty AppendEntries RPCs (heartbeat) to each server" (Figure 2).
     node = leader(settled=False)
     for voter in "bc":

@@ -220,7 +220,7 @@ def test_only_a_leader_takes_proposals_and_others_say_who_leads():
     assert caught.value.leader == "b"
 
 
-def test_a_proposal_is_appended_and_sent_to_everybody():
+def test_a_proposal_is_appended_and_sent_to_all_followers():
     # "The leader appends the command to its log as a new entry, then issues AppendEntries RPCs in
     # parallel to each of the other servers" (§5.3).
     node = leader()

@@ -98,7 +98,7 @@ def test_a_term_that_is_missing_on_disk_refuses_to_start():
         member(entries=log_of(1, 2), term=1)
 
 
-def test_a_pre_vote_asks_about_a_term_without_anybody_entering_it():
+def test_a_pre_vote_asks_about_a_term_without_a_node_entering_it():
     node = member(term=2)
     node.receive(PreVote(9, "b", 0, 0))
     assert node.core.current_term == 2

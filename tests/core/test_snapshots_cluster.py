@@ -35,7 +35,7 @@ def behind(names="abc", **config):
     return cluster
 
 
-def test_logs_stay_short_and_everybody_has_everything():
+def test_logs_stay_short_and_all_nodes_have_everything():
     cluster = SnapshotCluster()
     cluster.elect()
     cluster.write(100)

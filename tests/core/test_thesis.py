@@ -115,7 +115,7 @@ def test_a_leader_that_gave_up_may_stand_again_at_once():
     assert node.take_one(PreVoteResponse).granted
 
 
-def test_a_node_that_was_cut_off_comes_back_without_disturbing_anybody():
+def test_a_node_that_was_cut_off_comes_back_without_disturbing_the_leader():
     cluster = Cluster("abc")
     node = cluster.elect()
     (away, _) = (m for m in cluster.members.values() if m is not node)

@@ -157,7 +157,7 @@ def test_the_end_of_the_leaders_process_needs_no_timeout():
         assert cluster.now_ms - began_ms < HEARTBEAT_MS, "the others follow one after the other"
 
 
-def test_a_false_alarm_deposes_nobody():
+def test_a_false_alarm_deposes_no_leader():
     cluster = Cluster()
     first = cluster.elect()
     other, last = [node for node in cluster.members.values() if node is not first]

@@ -128,7 +128,7 @@ class Cluster:
         self.thread.run(self.nodes.pop(name).stop())
 
     def crash(self, name: str) -> None:
-        """Stop a node without a word to anybody."""
+        """Stop a node without a word to its peers."""
         node = self.nodes.pop(name)
         node.request_stop()
         node.request_stop()

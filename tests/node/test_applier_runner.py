@@ -175,7 +175,7 @@ def test_a_fault_here_stops_for_good(applying):
 @pytest.mark.parametrize("data", [b"x", LARGE], ids=["here", "on the thread"])
 @pytest.mark.filterwarnings("ignore")
 def test_what_cannot_be_told_stops_it_for_good(applying, data):
-    """Whoever was not told would wait for ever, and nobody would know why."""
+    """A worker that was not told would wait for ever, without an error."""
 
     def broken(batch) -> None:
         raise OSError("no room for the identity")

@@ -106,7 +106,7 @@ def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
     n.applier.on_foreign_write()
     assert len(n.group.proposed) == 1
     assert "being compared" in n.refusal()
-    # Nobody answered: it is tried again until somebody does.
+    # No peer answered: the node asks until one does.
     n.later.pop()()
     assert len(n.group.proposed) == 2
     # That one was of a time before.
@@ -153,7 +153,7 @@ def test_a_restart_forgets_nothing(node: Any) -> None:
     n.again()
     assert len(n.group.left) == 2
     assert "in shop_item" in n.refusal()
-    # Whoever gave the copy may have been wrong as well.
+    # The node that gave the copy may have been wrong as well.
     database_replaced(n.folder)
     n.again()
     assert len(n.group.left) == 2

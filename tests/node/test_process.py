@@ -258,7 +258,7 @@ def test_a_database_of_another_cluster_is_refused(machine):
         other.close()
 
 
-def test_a_database_with_somebody_elses_tables_is_refused_and_unchanged(machine):
+def test_a_database_with_foreign_tables_is_refused_and_unchanged(machine):
     with closing(sqlite3.connect(machine.database)) as connection:
         connection.execute("CREATE TABLE precious (id INTEGER PRIMARY KEY)")
     before = machine.database.read_bytes()

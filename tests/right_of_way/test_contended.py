@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftdjango.right_of_way.contended import WORDS, Contended
-from raftdjango.right_of_way.lock_file import RightOfWay
+from raftdjango.right_of_way.order import RightOfWay
 
 
 def test_a_query_is_known_once_it_was_noted() -> None:

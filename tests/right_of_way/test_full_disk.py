@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.right_of_way.lock_file import RightOfWay
+from raftdjango.right_of_way.order import RightOfWay
 
 
 @pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="the system cannot allocate")

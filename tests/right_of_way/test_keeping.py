@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdjango.right_of_way.keeping import KEPT_NS, Keeping
-from raftdjango.right_of_way.lock_file import RightOfWay
+from raftdjango.right_of_way.order import RightOfWay
 from tests.right_of_way.processes import DEADLINE_S, Start
 
 TRY = """

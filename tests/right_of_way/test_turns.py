@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from raftdjango.right_of_way import line
-from raftdjango.right_of_way.lock_file import RightOfWay
+from raftdjango.right_of_way.order import RightOfWay
 from tests.right_of_way.processes import DEADLINE_S, WANT, Process, Start, wait_until
 
 

@@ -24,7 +24,7 @@ from raftdjango.backends.sqlite3.transactions.write_lock import busy_timeout_s
 from raftdjango.client import connect
 from raftdjango.conf import get_settings, group_of
 from raftdjango.exceptions import NotReplicable, TransactionConflict
-from raftdjango.right_of_way.lock_file import FILE_NAME, RightOfWay
+from raftdjango.right_of_way.order import FILE_NAME, RightOfWay
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

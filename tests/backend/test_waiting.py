@@ -14,7 +14,7 @@ from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.models import NamedLock
 from raftdjango.writeset import Insert, Update
 from tests.backend.block_support import change_elsewhere, create, fails, names
-from tests.backend.helpers import elsewhere, entries
+from tests.backend.helpers import elsewhere, entries, raw
 from tests.backend.models import Account, Booking, Tag
 
 if TYPE_CHECKING:
@@ -53,6 +53,19 @@ class TestWaiting(Fresh):
         assert Booking.objects.get().account == bob
         kinds = [type(operation) for operation in found[-1].operations]
         assert kinds == [Insert, Insert, Update]
+
+    def test_a_block_reads_its_writes_however_the_table_is_named(self) -> None:
+        join = "SELECT slug FROM (SELECT slug, 7 AS balance FROM backend_tag) JOIN backend_account USING (balance)"
+        raw(f"CREATE VIEW joined AS {join}")
+        self.addCleanup(raw, "DROP VIEW joined")
+        Tag.objects.create(slug="x")
+        for query in ("SELECT 'x' FROM BACKEND_ACCOUNT", join, "SELECT slug FROM joined"):
+            connection.close()
+            with transaction.atomic():
+                Account.objects.create(name="ada", balance=7)
+                assert waiting() == 1
+                assert raw(query) == [("x",)], query
+                transaction.set_rollback(True)
 
     def test_a_change_of_the_same_row_is_not_lost(self) -> None:
         ada = create("ada")
@@ -217,6 +230,18 @@ class TestConstraints(Fresh):
             assert waiting() == 1
             fails(lambda: NamedLock.objects.filter(pk="x").update(last_token=-1), "CHECK")
         assert list(NamedLock.objects.values_list("name", "last_token")) == [("x", 2)]
+
+    def test_checks_compare_by_the_type_of_the_column(self) -> None:
+        """Django writes the bounds of a DecimalField as texts."""
+        raw("CREATE TABLE priced (name text NOT NULL PRIMARY KEY, p decimal CHECK (p <= '100'))")
+        self.addCleanup(raw, "DROP TABLE priced")
+        connection.close()
+        insert = 'INSERT INTO "priced" ("name", "p") VALUES (%s, %s)'
+        with transaction.atomic():
+            raw(insert, ("cheap", "99.50"))
+            assert waiting() == 1
+            fails(lambda: raw(insert, ("dear", "500.10")), "CHECK")
+        assert raw("SELECT name FROM priced") == [("cheap",)]
 
     def test_texts_that_cannot_be_stored(self) -> None:
         with transaction.atomic():

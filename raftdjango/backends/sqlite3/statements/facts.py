@@ -8,6 +8,7 @@ what was learnt is kept for as long as the schema stays as it was.
 from __future__ import annotations
 
 import itertools
+import re
 import sqlite3
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -27,6 +28,8 @@ FUNCTIONS = frozenset({"count", "coalesce", "ifnull", "nullif"})
 SQLITES_OWN = FUNCTIONS | {"binary", "nocase", "rtrim"}
 """Functions and collations that must be what they are on the appliers' connections."""
 _WRITES = frozenset({sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE})
+_JOINS_BY_NAME = re.compile(r"\b(?:USING|NATURAL)\b", re.IGNORECASE)
+"""The authorizer is not asked about the columns of such joins, so it may never hear of a table."""
 _VIRTUAL_COLUMN = 2
 _PURE = frozenset({"json_each", "json_tree", ANY_TABLE})
 """Virtual tables that look at nothing but their arguments."""
@@ -88,7 +91,11 @@ class FactsCache:
                 return UNKNOWN
             finally:
                 guard.observer = None
-        if any(map(self._may_read_anything, observer.read)):
+        observer.read = set(map(self._declared_name, observer.read))
+        texts = [sql, *(self._declaration(name)[1] for name in observer.views)]
+        if any(map(_JOINS_BY_NAME.search, texts)) or any(
+            map(self._may_read_anything, observer.read)
+        ):
             observer.read.add(ANY_TABLE)
         plain = observer.plain and not connection.overrides(SQLITES_OWN)
         return Facts(
@@ -97,6 +104,14 @@ class FactsCache:
             plain and all(map(self._is_ordinary, observer.read)),
             any(map(self._says_what_to_do, observer.written)),
         )
+
+    def _declared_name(self, table: str) -> str:
+        """A table of which no column is read is reported as the statement spells it."""
+        found = self._capture.connection.execute(
+            "SELECT name FROM main.sqlite_master WHERE type = 'table' AND name = ? COLLATE NOCASE",
+            (table,),
+        ).fetchone()
+        return str(found[0]) if found else table
 
     def _may_read_anything(self, table: str) -> bool:
         """A virtual table looks wherever it likes, and SQLite does not say where."""
@@ -136,6 +151,7 @@ class _Observer:
     def __init__(self) -> None:
         self.read: set[str] = set()
         self.written: set[str] = set()
+        self.views: set[str] = set()
         self.plain = True
 
     def __call__(
@@ -148,6 +164,8 @@ class _Observer:
     ) -> None:
         if by is not None and by.startswith(TRIGGER_PREFIX):
             return  # Capture's own triggers look at the row that is being written.
+        if by is not None:
+            self.views.add(by)
         if action == sqlite3.SQLITE_READ:
             self._reads(first or "", second or "", database)
             if by is not None:
@@ -156,7 +174,7 @@ class _Observer:
             self.plain = self.plain and (second or "").lower() in FUNCTIONS
         elif action == sqlite3.SQLITE_RECURSIVE:
             self.plain = False
-        elif action in _WRITES and database == "main" and not _is_nobodys(first or ""):
+        elif action in _WRITES and database == "main" and not _is_internal(first or ""):
             self.written.add(first or "")
 
     def _reads(self, table: str, column: str, database: str | None) -> None:
@@ -167,12 +185,12 @@ class _Observer:
         elif table == "sqlite_sequence":
             self.read.add(ANY_TABLE)  # It follows the rows of every table with AUTOINCREMENT.
             self.plain = False
-        elif _is_nobodys(table):
+        elif _is_internal(table):
             self.plain = False
         else:
             self.read.add(table)
 
 
-def _is_nobodys(table: str) -> bool:
+def _is_internal(table: str) -> bool:
     """SQLite's own tables change with the schema; the product's hold nothing of the user's."""
     return table.lower().startswith((PRODUCT_PREFIX, "sqlite_"))

@@ -5,20 +5,26 @@ Only tables have such plans of which all constraints can be checked by a look at
 
 from __future__ import annotations
 
+import os
 import re
+import sqlite3
+import weakref
+from functools import lru_cache
+from threading import get_ident
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.guard import PRODUCT_PREFIX
 from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.backends.sqlite3.statements.blind import BY_KEY, TEXT_LENGTH_MAX
 from raftdjango.exceptions import NotReplicable
-from raftdjango.writeset.pinning import tokens
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture
+    from raftdjango.writeset import Row, Table
 
 PLANS_MAX = 1_000
 
@@ -28,6 +34,36 @@ _COLUMN = re.compile(_NAME)
 _ASSIGNMENT = re.compile(rf"({_NAME}) = (%s|NULL|(?:{_NAME}\.{_NAME}|%s|[-+*().\d ])+)(?:, |$)")
 """Sums and products of the row's own columns: the same here as in the UPDATE."""
 _SAYS_MORE = re.compile(r"\b(?:COLLATE|CONFLICT|GENERATED|STRICT)\b", re.IGNORECASE)
+
+
+class Checks:
+    """A table's CHECKs, on an empty copy of it in memory: they compare by the types of its columns."""
+
+    def __init__(self, table: Table, declaration: str) -> None:
+        self._copy = open_database(":memory:")
+        weakref.finalize(self, self._copy.close)
+        self._copy.execute("PRAGMA foreign_keys = OFF")
+        self._copy.execute(declaration)
+        self._insert = (
+            f"INSERT INTO {quote(table.name)} VALUES ({', '.join('?' * len(table.columns))})"
+        )
+
+    def allow(self, row: Row) -> bool:
+        """Whether SQLite takes the row."""
+        try:
+            self._copy.execute("BEGIN")
+            self._copy.execute(self._insert, row)
+        except sqlite3.Error:
+            return False
+        finally:
+            self._copy.rollback()
+        return True
+
+
+@lru_cache(maxsize=256)
+def _checks(table: Table, declaration: str, process: int, thread: int) -> Checks:
+    """One for each thread, since a connection may last for one request only."""
+    return Checks(table, declaration)
 
 
 class Rules(NamedTuple):
@@ -41,8 +77,7 @@ class Rules(NamedTuple):
     numeric: tuple[int, ...]
     unique: tuple[tuple[tuple[int, ...], str], ...]
     """Places of columns, and how to find a row that has the same values there."""
-    broken_sql: str
-    """Finds out whether a row breaks a CHECK; empty if there is none."""
+    checks: Checks | None
 
 
 class InsertPlan(NamedTuple):
@@ -197,7 +232,9 @@ def _rules(capture: Capture, name: str) -> Rules | None:
         tuple(place for place in range(len(columns)) if place not in spec.numeric),
         tuple(spec.numeric),
         tuple((places, _select_same(table.name, table.columns, places)) for places in unique),
-        _select_broken(table.columns, declared[0]),
+        _checks(table, declared[0], os.getpid(), get_ident())
+        if "CHECK" in declared[0].upper()
+        else None,
     )
 
 
@@ -208,31 +245,3 @@ def _unquoted(name: str) -> str:
 def _select_same(name: str, columns: Sequence[str], places: Sequence[int]) -> str:
     same = " AND ".join(f"{quote(columns[place])} = ?" for place in places)
     return f"SELECT 1 FROM main.{quote(name)} WHERE {same} LIMIT 1"
-
-
-def _select_broken(columns: Sequence[str], declaration: str) -> str:
-    """A query of a row's values that gives something if they break a CHECK."""
-    checks = [f"NOT ({check})" for check in _checks(declaration)]
-    if not checks:
-        return ""
-    row = ", ".join(f"? AS {quote(column)}" for column in columns)
-    return f"SELECT 1 FROM (SELECT {row}) WHERE {' OR '.join(checks)}"
-
-
-def _checks(declaration: str) -> Iterator[str]:
-    """The conditions of a table's CHECKs."""
-    depth = start = 0
-    before = ""
-    for token in tokens(declaration):
-        word = token.text.upper() if token.kind in {"word", "mark"} else ""
-        if word == "(":
-            if start:
-                depth += 1
-            elif before == "CHECK":
-                start, depth = token.start + 1, 1
-        elif word == ")" and start:
-            depth -= 1
-            if not depth:
-                yield declaration[start : token.start]
-                start = 0
-        before = word

@@ -198,6 +198,5 @@ class Waiting:
                 raise _Unsure  # Constraints are of the texts that SQLite makes of them.
             if isinstance(value, str) and not value.isascii():
                 value.encode()  # SQLite takes no lone surrogates.
-        connection = self._transaction.connection
-        if rules.broken_sql and connection.execute(rules.broken_sql, row).fetchall():
+        if rules.checks is not None and not rules.checks.allow(row):
             raise _Unsure

@@ -30,7 +30,6 @@ from raftdjango.api.permissions import IsStaffOrPeer
 from raftdjango.api.renderers import BatchRenderer, FactsRenderer, TextRenderer
 from raftdjango.node.forming.decisions import PeerRefused
 from raftdjango.node.http.served import REQUEST_KEY, Switching
-from raftdjango.node.peers.batches import nodes_of
 from raftdjango.node.peers.calls import CONTENT_TYPE, PROTOCOL
 from raftdjango.node.peers.peer_pb2 import Batch, Join
 from raftdjango.node.peers.signing import RESPONSE_HEADER, SCHEME, StaleBoot
@@ -170,7 +169,7 @@ class StreamView(SignedView):
         batch = self.take(request, served, members_only=False)
         envelope = self.envelope
         assert envelope is not None
-        self.server.on_loop(lambda: transport.admit(envelope.sender, nodes_of(batch)))
+        self.server.on_loop(lambda: transport.meet(envelope.sender, batch))
         if request.headers.get("Upgrade") != PROTOCOL:
             detail = "Something between the nodes has taken the header 'Upgrade' away."
             raise Refusal(HTTPStatus.UPGRADE_REQUIRED, "no_stream", detail)

@@ -88,7 +88,8 @@ def check_state(
             f"at {log.first_index}: what was between them is gone. Put a copy of this file there "
             f"that was made at index {index_min} or later, and start again: the log has the rest. If there is "
             f"only a file of raftctl backup, move this file and {group_dir} away, start again, and run: "
-            "manage.py raftctl adopt FILE.",
+            "manage.py raftctl adopt FILE. If the cluster has other members, just add them to "
+            "RAFTDJANGO['NODES']: this node then copies their database.",
             index_min,
         )
     if state.applied_index > log.last_index:

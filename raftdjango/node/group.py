@@ -203,7 +203,9 @@ class Group:
         self.leases = Leases(self.proposals, cluster_time_ms=self.cluster_time_ms, now=self.now)
         self.forming = opened.forming
         self.formation = Formation(opened.forming, self.proposals, on_formed=self._on_formed)
-        self.formation.recall(opened.state.cluster_id or b"", opened.members, opened.store)
+        self.formation.recall(
+            opened.state.cluster_id or b"", opened.members, opened.store, self.applied_index
+        )
         settings = opened.settings
         self.membership = Membership(
             self, url=settings.url, silent_ms=2 * settings.election_timeout_ms
@@ -401,7 +403,7 @@ class Group:
     def _on_applied(self, batch: AppliedBatch) -> None:
         self.applied_index = batch.last_index
         if batch.members:
-            self.formation.on_members(batch.cluster_id, batch.members)
+            self.formation.on_members(batch.cluster_id, batch.members, batch.last_index)
             self.transport.on_members()
             if self.forming.evicted:
                 self._node_failure(self.forming.evicted)
@@ -505,7 +507,7 @@ class Group:
             self._on_full_disk(folder)
             return
         self.applier_fault = f"{error}" or type(error).__name__
-        if isinstance(error, FileMissing) and len(self._opened.settings.nodes) > 1:
+        if isinstance(error, FileMissing) and len(self.forming.members) > 1:
             logger.warning("Group %s: %s It takes another's copy.", self.name, error)
             self._on_behind(self.name, error.index)
             return

@@ -10,10 +10,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, cast
 
+from raftdjango.applier import open_database
 from raftdjango.node.copies.taking import Taking
 from raftdjango.node.data_dir import DataDirLock
+from raftdjango.node.database import read_members
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.group import Group
 from raftdjango.node.handing_over import spread
@@ -148,11 +151,15 @@ class RaftNode:
         try:
             return open_group(self.settings, name, database, join=self._join is not None)
         except DatabaseIncomplete as incomplete:
-            if len(self.settings.nodes) == 1:
+            with closing(open_database(database, for_applier=False, timeout_s=5.0)) as connection:
+                members = read_members(connection)
+            if len(self.settings.nodes) == 1 and len(members) <= 1:
                 raise
             index_min = incomplete.index_min
             join = None if index_min else self._join
-            taking = Taking(self.settings, name, database, index_min=index_min, join=join)
+            taking = Taking(
+                self.settings, name, database, index_min=index_min, join=join, members=members
+            )
         if not await self._fetch(taking):
             raise StartRefused(
                 "The raftnode was told to stop before it had a copy of the database."
@@ -187,7 +194,12 @@ class RaftNode:
             if index_min is not None:
                 join = None if index_min else Join(url=self.settings.url, if_expected=True)
                 taking = Taking(
-                    self.settings, name, before.database, index_min=index_min, join=join
+                    self.settings,
+                    name,
+                    before.database,
+                    index_min=index_min,
+                    join=join,
+                    members=before.forming.members.values(),
                 )
                 if not await self._fetch(taking):
                     return

@@ -121,6 +121,52 @@ def test_a_machine_that_lost_its_disk_comes_back_under_its_name(tmp_path: Path) 
     on_machines(tmp_path, scenario)
 
 
+@pytest.mark.parametrize("replaces", [False, True], ids=["a new name", "a lost machine's name"])
+def test_a_member_that_missed_a_join_votes_for_the_new_machine(
+    tmp_path: Path, replaces: bool
+) -> None:
+    """The two are all that is left, and a majority."""
+
+    async def scenario(machines: Machines) -> None:
+        machines.urls = free_urls("n1", "n2", "n3", "n4")
+        await formed(machines, "n1", "n2", "n3")
+        await until(machines.bound)
+        await machines.stop("n3")
+        await join(machines, "n4")
+        await until(lambda: "n4" in voters(machines, "n1"))
+
+        async def remove(name: str) -> None:
+            member = machines.nodes[name].groups[GROUP].node_id
+            await change(machines, "n1", ChangeMember(member, role=MemberRole.LEAVING))
+            await until(lambda: len(members_of(machines, "n1")) == 3)
+            await machines.wipe(name)
+
+        await remove("n2")
+        if replaces:
+            await join(machines, "n2")
+            await until(lambda: "n2" in voters(machines, "n1"))
+            await remove("n4")
+        await machines.stop("n1")
+        await machines.start("n3", nodes={name: machines.urls[name] for name in ("n1", "n2", "n3")})
+        await until(lambda: status(machines, "n3")["ready"])
+        assert voters(machines, "n3") == {"n1", "n3", "n2" if replaces else "n4"}
+
+    on_machines(tmp_path, scenario)
+
+
+def test_the_first_machine_takes_a_copy_from_members_that_its_settings_lack(tmp_path: Path) -> None:
+    async def scenario(machines: Machines) -> None:
+        await formed(machines, "n1")
+        await join(machines, "n2")
+        await until(lambda: voters(machines, "n1") == {"n1", "n2"})
+        groups = machines.nodes["n1"].groups
+        before = groups[GROUP]
+        before.take_copy()
+        await until(lambda: groups[GROUP] is not before and status(machines, "n1")["ready"])
+
+    on_machines(tmp_path, scenario)
+
+
 def test_a_join_that_was_interrupted_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,18 +18,23 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--jobs", type=int, help="processes (default: one per processor)")
     parser.add_argument("--log", action="store_true", help="show what the nodes log")
+    parser.add_argument("--minutes", type=float, help="end sooner, after so many")
     options = parser.parse_args()
     began, coverage, failures = time.monotonic(), Counter[str](), 0
     seeds = range(options.first, options.first + options.seeds)
     # What the operating system keeps for a killed node is freed with the process.
     pool = get_context("spawn").Pool(options.jobs, maxtasksperchild=50)
+    done = 0
     with pool:
         for failure, happened in pool.imap_unordered(partial(run_one, log=options.log), seeds):
             coverage.update(happened)
             if failure:
                 failures += 1
                 tell(failure)
-    tell(f"{options.seeds} seeds in {time.monotonic() - began:.0f} s, {failures} failed")
+            done += 1
+            if options.minutes and time.monotonic() - began > 60 * options.minutes:
+                break
+    tell(f"{done} seeds in {time.monotonic() - began:.0f} s, {failures} failed")
     for what, count in coverage.most_common():
         tell(f"{count:10,} {what}")
     return int(failures > 0)

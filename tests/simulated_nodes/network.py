@@ -11,7 +11,7 @@ import requests
 
 from raftdjango.api.views import JOIN_S
 from raftdjango.node.forming.decisions import PeerRefused
-from raftdjango.node.peers.batches import Assembly, cut, decode_batch, encode_batch, nodes_of
+from raftdjango.node.peers.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.peers.calls import UNREACHABLE, CallRefused, Reply
 from raftdjango.node.peers.peer_pb2 import Batch, Join
 from raftdjango.node.versions import versions
@@ -127,7 +127,7 @@ class Request:
         self._sender = PROCESS.get()
         self._url, self._group = link.peer.url, link.owner.group
         self._identity = link.owner.identity
-        self._batch = encode_batch(items, forming=link.owner.nodes)
+        self._batch = encode_batch(items) + link.owner.introduction()
 
     def leave(self) -> None:
         loop, link = the_loop(), self._link
@@ -151,7 +151,7 @@ class Request:
         transport, content = served.transport, Batch.FromString(self._batch)
         answer = transport.identity
         try:
-            transport.admit(self._identity, nodes_of(content))
+            transport.meet(self._identity, content)
             items = decode_batch(content)
             if len(self._batch) > LARGE_BYTES:
                 assembly = Assembly(2 * len(self._batch))

@@ -262,9 +262,13 @@ class World:
             machine.wipe()
             self._later(machine.start)
 
-    def _add_a_machine(self, _: Machine) -> None:
+    def _add_a_machine(self, away: Machine) -> None:
         if len(self.machines) < NODES_MAX and self._are_settled():
             self.coverage["a machine joined"] += 1
+            if len(self.machines) > 2 and not self.is_gentle and self.rng.random() < 0.5:
+                self.coverage["a member was away at a join"] += 1
+                away.kill()
+                self.loop.in_the_world(self.rng.uniform(3, 12), away.start)
             name = f"n{self.next_number}"
             self.next_number += 1
             nodes = {m.name: m.settings.url for m in self.machines} | {name: f"http://{name}"}

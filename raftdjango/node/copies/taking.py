@@ -37,13 +37,15 @@ from raftdjango.node.peers.signing import PeerIdentity, SignatureRefused, Signer
 from raftdjango.node.peers.transport import copy_path, members_path
 from raftdjango.node.room import is_full, shortage
 from raftdjango.node.versions import differences, versions
-from raftdjango.writeset import LEVEL
+from raftdjango.writeset import LEVEL, member_name
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from raftcore.types import SnapshotMeta
     from raftdjango.conf import Settings
+    from raftdjango.node.database import MemberRow
     from raftdjango.node.peers.peer_pb2 import Join
 
 logger = logging.getLogger("raftdjango.node")
@@ -71,8 +73,13 @@ class Taking:
         *,
         index_min: int = 0,
         join: Join | None = None,
+        members: Iterable[MemberRow] = (),
     ) -> None:
-        """An older copy than of `index_min` would not do.  `join`: this machine is no member yet."""
+        """An older copy than of `index_min` would not do.  `join`: this machine is no member yet.
+
+        `members` are asked after the nodes of the settings, which may lack those that joined later.
+        """
+        nodes = [*settings.nodes.items(), *((member_name(row.node_id), row.url) for row in members)]
         self._database = database
         self._index_min = index_min
         self._join = join
@@ -81,7 +88,7 @@ class Taking:
         self._identity = open_identity(self._group_dir, group=group, node_id=settings.node_id)
         self._peers = [
             Peer(node_id, [url], copy_path(group), ca_file=settings.ca_file)
-            for node_id, url in settings.nodes.items()
+            for node_id, url in dict.fromkeys(nodes)
             if node_id != settings.node_id
         ]
         self._signer = Signer(group, settings.node_id, settings.secret, settings.secret_fallbacks)

@@ -121,6 +121,8 @@ class Forming:
         """All that the table of members holds, or would after the forming."""
         self.members = dict(self.rows)
         """The members by name: of several rows of one machine that of the one that came last."""
+        self.rows_index = 0
+        """The entry as of which they are known."""
         self.identity = PeerIdentity(
             node_id, forming=forming_digest(group, self.nodes), incarnation=incarnation
         )
@@ -162,8 +164,11 @@ class Forming:
         if not self.identity.cluster and self.identity.logged != cluster_id:
             self.identity = replace(self.identity, logged=cluster_id)
 
-    def has_members(self, rows: Iterable[MemberRow]) -> None:
-        """The table of members, read at start or after it was changed."""
+    def has_members(self, rows: Iterable[MemberRow], index: int = 0) -> None:
+        """The table of members as of this entry: from the database, or from a peer that is further."""
+        if index < self.rows_index:
+            return
+        self.rows_index = index
         self.rows = {row.node_id: row for row in rows}
         leaving_first = sorted(
             self.rows.values(), key=lambda row: row.role is not MemberRole.LEAVING

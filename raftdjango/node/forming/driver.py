@@ -62,16 +62,18 @@ class Formation:
             row.incarnation for row in self._forming.members.values()
         )
 
-    def recall(self, cluster_id: bytes, members: Iterable[MemberRow], log: LogReader) -> None:
+    def recall(
+        self, cluster_id: bytes, members: Iterable[MemberRow], log: LogReader, index: int = 0
+    ) -> None:
         """Take up what database and log say at start."""
-        self.on_members(cluster_id, members)
+        self.on_members(cluster_id, members, index)
         if not self.cluster_id and log.last_index:
             last = min(log.last_index, log.first_index + UNFORMED_LOG_ENTRIES_MAX)
-            index = log.first_index
-            while index <= last:
-                entries = log.entries(index, last, 1 << 20)
+            first = log.first_index
+            while first <= last:
+                entries = log.entries(first, last, 1 << 20)
                 self.on_persist(entries)
-                index = entries[-1].index + 1
+                first = entries[-1].index + 1
 
     def on_persist(self, entries: Iterable[Entry]) -> None:
         """Entries about to be written to this node's log."""
@@ -85,8 +87,8 @@ class Formation:
         first = min(self._logged, default=0)
         self._forming.has_logged(self._logged.get(first, b""))
 
-    def on_members(self, cluster_id: bytes, members: Iterable[MemberRow]) -> None:
-        """What the database says of the cluster, at start and after it has changed."""
+    def on_members(self, cluster_id: bytes, members: Iterable[MemberRow], index: int = 0) -> None:
+        """What the database says of the cluster at this entry, at start and after it has changed."""
         if not cluster_id:
             return
         rows = list(members)
@@ -99,7 +101,7 @@ class Formation:
             self._forming.has_formed(cluster_id, nodes)
             self._logged.clear()
             self._on_formed(cluster_id)
-        self._forming.has_members(rows)
+        self._forming.has_members(rows, index)
 
     def lead(self) -> None:
         """As the leader, propose what is missing; called now and then, cheap when nothing is."""

@@ -23,14 +23,13 @@ from requests.adapters import HTTPAdapter
 
 from raftcore.errors import Malformed
 from raftdjango.node.http.wire import exchange
-from raftdjango.node.peers.batches import decode_batch, encode_batch
+from raftdjango.node.peers.batches import decode_batch
 from raftdjango.node.peers.peer_pb2 import Batch, CopyPart, Join
 from raftdjango.node.peers.signing import RESPONSE_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftdjango.node.forming.decisions import Nodes
     from raftdjango.node.peers.port import PeerItem
     from raftdjango.node.peers.signing import Envelope, PeerIdentity, Signer
 
@@ -263,11 +262,10 @@ class Opened(NamedTuple):
 
 
 async def open_stream(
-    peer: Peer, way: str, signer: Signer, identity: PeerIdentity, forming: Nodes
+    peer: Peer, way: str, signer: Signer, identity: PeerIdentity, batch: bytes
 ) -> Opened:
-    """Ask `peer` for a stream.  Raises `NoStream`, `CallRefused`, `SignatureRefused` and `OSError`."""
+    """Ask `peer` for a stream.  Raises `CallRefused`, `SignatureRefused` and `OSError`."""
     path = f"{peer.path}/{way}"
-    batch = encode_batch([], forming=forming)
     for _ in range(ATTEMPTS):
         async with asyncio.timeout(CONNECT_S):
             reader, writer = await _connect(peer.url, peer.ca_file)

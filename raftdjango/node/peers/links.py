@@ -74,6 +74,8 @@ class LinkOwner(Protocol):
     @property
     def nodes(self) -> Nodes: ...
 
+    def introduction(self) -> bytes: ...
+
     def take(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None: ...
 
     def undelivered(self, to: str, items: Sequence[PeerItem]) -> None: ...
@@ -271,7 +273,11 @@ class Way:
     async def _carry(self) -> None:
         try:
             opened = await open_stream(
-                self._peer, self.name, self._signer, self._owner.identity, self._forming
+                self._peer,
+                self.name,
+                self._signer,
+                self._owner.identity,
+                self._owner.introduction(),
             )
         except CallRefused as refusal:
             # An earlier release answers 404, and some proxies let no stream through.

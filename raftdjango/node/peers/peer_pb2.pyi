@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Batch(_message.Message):
-    __slots__ = ("raft", "forwards", "answers", "fragment", "forming", "facts", "behind", "later", "turns", "copy", "join", "identity")
+    __slots__ = ("raft", "forwards", "answers", "fragment", "forming", "facts", "behind", "later", "turns", "copy", "join", "identity", "members")
     RAFT_FIELD_NUMBER: _ClassVar[int]
     FORWARDS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_FIELD_NUMBER: _ClassVar[int]
@@ -21,6 +21,7 @@ class Batch(_message.Message):
     COPY_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     raft: _containers.RepeatedScalarFieldContainer[bytes]
     forwards: _containers.RepeatedCompositeFieldContainer[Forward]
     answers: _containers.RepeatedCompositeFieldContainer[ForwardAnswer]
@@ -33,7 +34,27 @@ class Batch(_message.Message):
     copy: CopyPart
     join: Join
     identity: NodeIdentity
-    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., forming: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., behind: _Optional[_Iterable[int]] = ..., later: _Optional[_Iterable[bytes]] = ..., turns: _Optional[_Iterable[_Union[Turn, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ...) -> None: ...
+    members: Members
+    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., forming: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., behind: _Optional[_Iterable[int]] = ..., later: _Optional[_Iterable[bytes]] = ..., turns: _Optional[_Iterable[_Union[Turn, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ...) -> None: ...
+
+class Members(_message.Message):
+    __slots__ = ("index", "rows")
+    class Row(_message.Message):
+        __slots__ = ("id", "url", "incarnation", "role")
+        ID_FIELD_NUMBER: _ClassVar[int]
+        URL_FIELD_NUMBER: _ClassVar[int]
+        INCARNATION_FIELD_NUMBER: _ClassVar[int]
+        ROLE_FIELD_NUMBER: _ClassVar[int]
+        id: str
+        url: str
+        incarnation: bytes
+        role: int
+        def __init__(self, id: _Optional[str] = ..., url: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., role: _Optional[int] = ...) -> None: ...
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    rows: _containers.RepeatedCompositeFieldContainer[Members.Row]
+    def __init__(self, index: _Optional[int] = ..., rows: _Optional[_Iterable[_Union[Members.Row, _Mapping]]] = ...) -> None: ...
 
 class NodeIdentity(_message.Message):
     __slots__ = ("cluster", "logged", "forming")

@@ -14,14 +14,21 @@ import contextlib
 import logging
 from typing import TYPE_CHECKING
 
+from raftdjango.node.database import MemberRow
 from raftdjango.node.forming.decisions import NO_MEMBER, PeerRefused
-from raftdjango.node.peers.batches import OVERHEAD_BYTES, Assembly, decode_batch, nodes_of
+from raftdjango.node.peers.batches import (
+    OVERHEAD_BYTES,
+    Assembly,
+    decode_batch,
+    encode_batch,
+    nodes_of,
+)
 from raftdjango.node.peers.calls import Peer
 from raftdjango.node.peers.links import Link
 from raftdjango.node.peers.peer_pb2 import Batch, ForwardAnswer, Fragment, MemberFacts, Turn
 from raftdjango.node.peers.port import Forward
 from raftdjango.node.peers.signing import Signer
-from raftdjango.writeset import member_name
+from raftdjango.writeset import MemberRole, member_name
 
 if TYPE_CHECKING:
     from asyncio import StreamWriter
@@ -139,6 +146,30 @@ class Transport:
 
     # -- in ------------------------------------------------------------------------------------
 
+    def meet(self, sender: PeerIdentity, introduction: Batch) -> None:
+        """A peer asks for a stream; raises `PeerRefused`.
+
+        It may have joined while this node was away, and be the only one that can lead.  Then this node
+        cannot wait for its own log to tell, and goes by the peer's table, which is committed.
+        """
+        me, told = self.identity, introduction.members
+        known = self.forming.members.get(sender.node_id)
+        is_new = known is None or known.incarnation != sender.incarnation
+        if (
+            is_new
+            and me.cluster
+            and sender.cluster == me.cluster
+            and told.index > self.forming.rows_index
+        ):
+            rows = [
+                MemberRow(row.id, row.url, row.incarnation, MemberRole(row.role))
+                for row in told.rows
+            ]
+            if any(row.node_id == self._member(me.node_id) for row in rows):
+                self.forming.has_members(rows, told.index)
+                self.on_members()
+        self.admit(sender, nodes_of(introduction))
+
     def open(self, request: Envelope, way: str, writer: StreamWriter) -> None:
         """A peer that was admitted opens a stream by `request`."""
         link = self._links.get(request.sender.node_id)
@@ -211,6 +242,18 @@ class Transport:
     def nodes(self) -> Nodes:
         """The configuration this node would form from."""
         return self.forming.nodes
+
+    def introduction(self) -> bytes:
+        """The batch with which this node asks for a stream: see `meet`."""
+        if not self.identity.cluster:
+            return encode_batch([], forming=self.nodes)
+        batch = Batch()
+        batch.members.index = self.forming.rows_index
+        for row in self.forming.rows.values():
+            batch.members.rows.add(
+                id=row.node_id, url=row.url, incarnation=row.incarnation, role=row.role
+            )
+        return batch.SerializeToString()
 
     def undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
         """These may not have arrived."""

@@ -21,7 +21,8 @@ MEMBERS = [
 
 
 @pytest.fixture
-def incoming(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Incoming:
+def incoming(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings) -> Incoming:
+    settings.RAFTDJANGO = {"DATA_DIR": tmp_path / "raft"}
     (tmp_path / "given").mkdir()
     path = tmp_path / "given" / "prepared"
     path.write_bytes(b"a file")

@@ -73,7 +73,7 @@ class Machine:
         """Why raftnodes of this machine have ended by themselves."""
         self.power_cuts = 0
         self._synced = (b"", 0)
-        """Salt and size of SQLite's write-ahead log when a raftnode synced it."""
+        """Salt and size of SQLite's write-ahead log when it was last synced."""
         world.network.machines[self.settings.url] = self
 
     @property
@@ -152,7 +152,8 @@ class Machine:
         log = self.database.with_name(self.database.name + "-wal")
         kept = {path: path.read_bytes() for path in (self.database, log) if path.exists()}
         shared = self.database.with_name(self.database.name + "-shm")
-        self._shared = shared.read_bytes() if shared.exists() else b""
+        if shared.exists() and log in kept:
+            self._note_checkpoint(kept[log], shared.read_bytes())
         self.process.end()
         for group in self.node.groups.values() if self.node is not None else ():
             group.copies.close()
@@ -174,20 +175,23 @@ class Machine:
             content = path.read_bytes()
             self._synced = content[16:24], len(content)
 
+    def _note_checkpoint(self, log: bytes, shared: bytes) -> None:
+        """Frames that are in the database file were synced, also when SQLite forgets that at a restart."""
+        salt = log[16:24]
+        if len(shared) > CHECKPOINT_INFO and shared[32:40] == salt:
+            frame = struct.unpack_from(">I", log, 8)[0] + FRAME_HEADER_BYTES
+            size = WAL_HEADER_BYTES + frame * struct.unpack_from("=I", shared, CHECKPOINT_INFO)[0]
+            if self._synced[0] != salt or self._synced[1] < size:
+                self._synced = salt, size
+
     def _lose_frames(self) -> None:
         """SQLite syncs its log only before a checkpoint: what came later may be lost, in any order."""
         path = self.database.with_name(self.database.name + "-wal")
         if not path.exists() or path.stat().st_size <= WAL_HEADER_BYTES:
             return
         content = bytearray(path.read_bytes())
-        page = struct.unpack_from(">I", content, 8)[0] + FRAME_HEADER_BYTES
-        durable = WAL_HEADER_BYTES
-        if len(self._shared) > CHECKPOINT_INFO and self._shared[32:40] == content[16:24]:
-            in_file = struct.unpack_from("=I", self._shared, CHECKPOINT_INFO)[0]
-            durable += in_file * page
         salt, size = self._synced
-        if salt == content[16:24]:
-            durable = max(durable, size)
+        durable = max(size, WAL_HEADER_BYTES) if salt == content[16:24] else WAL_HEADER_BYTES
         if durable >= len(content):
             return
         self.world.coverage["database lost its newest transactions"] += 1

@@ -12,6 +12,7 @@ import time
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from amqp.exceptions import MessageNacked  # type: ignore[import-untyped]
 from celery import current_app
 from celery.canvas import Signature
 from django.db import Error
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 BATCH = 100
-AWAY = (OperationalError, OSError, Error)
+AWAY = (OperationalError, MessageNacked, OSError, Error)
 """The broker's absence, or that of what it needs: it says nothing about the task."""
 
 

@@ -62,6 +62,10 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._renewed_at = 0.0
         self._broker_is_away = False
         super().__init__(*args, **kwargs)
+        if self.app.connection_for_write().transport.driver_type == "amqp":
+            # Else a task leaves the outbox before RabbitMQ has it on disk.  In place, since a setting with
+            # Django's prefix would hide an assignment.
+            self.app.conf.broker_transport_options.setdefault("confirm_publish", True)
 
     # -- what celery beat calls ----------------------------------------------------------------
 

@@ -23,16 +23,23 @@ def test_one_scheduler_is_active_and_another_takes_over(machines: Machines) -> N
     wait_until(lambda: len(machines.runs("often")) >= 3, "three runs")
     machines.kill_process("beat", first)
     second = machines.active()
-    before = len(machines.runs("often"))
     assert second != first
-    wait_until(lambda: len(machines.runs("often")) >= before + 4, "runs by the successor")
+    wait_until(lambda: len({run["token"] for run in machines.runs("often")}) > 1, "its first run")
+    before = len(machines.runs("often"))
+    wait_until(lambda: len(machines.runs("often")) >= before + 3, "runs by the successor")
     machines.call("n3", "switch_off", "often")
     machines.run("beat", first)
 
-    runs = sorted(machines.runs("often"), key=lambda run: run["due"])
-    assert len({run["id"] for run in runs}) == len(runs), "a due time was run twice"
-    seconds = [int(run["due"][17:19]) for run in runs]
-    assert all((b - a) % 60 == 1 for a, b in itertools.pairwise(seconds)), seconds
+    def has_no_gap() -> bool:
+        dues = sorted({run["due"] for run in machines.runs("often")})
+        return all((int(b[17:19]) - int(a[17:19])) % 60 == 1 for a, b in itertools.pairwise(dues))
+
+    wait_until(has_no_gap, "a run for every second")
+    all_runs = sorted(machines.runs("often"), key=lambda run: run["due"])
+    runs = list({run["id"]: run for run in all_runs}.values())
+    # What the killed one had sent and not yet deleted from the outbox comes again, with the same id.
+    assert all(all_runs.count(run) == 1 for run in runs if run["token"] != runs[0]["token"])
+    assert len({run["due"] for run in runs}) == len(runs), "a due time has two ids"
     tokens = [run["token"] for run in runs]
     assert tokens == sorted(tokens)
     assert len(set(tokens)) == 2
@@ -54,7 +61,7 @@ def test_the_outbox_follows_the_transaction(machines: Machines) -> None:
     task_id = machines.call("n2", "send_in_block", "kept")
     machines.call("n2", "send_in_block", "undone", True)
     machines.call("n2", "send_in_block", "later")
-    wait_until(lambda: machines.runs("later"), "the later task")
+    wait_until(lambda: machines.runs("kept") and machines.runs("later"), "both tasks")
     assert [run["id"] for run in machines.runs("kept")] == [task_id]
     assert not machines.runs("undone")
 
@@ -83,7 +90,7 @@ def test_a_broker_that_is_away(machines: Machines) -> None:
     time.sleep(2)
     machines.broker.start()
     wait_until(lambda: machines.runs("meanwhile"), "the task from the outbox")
-    assert machines.call("n1", "outbox") == []
+    wait_until(lambda: machines.call("n1", "outbox") == [], "an empty outbox")
 
 
 def test_a_task_sees_what_its_sender_saw(machines: Machines) -> None:

@@ -107,6 +107,14 @@ class TestScheduler(TransactionTestCase):
         self.addCleanup(scheduler.close)
         return scheduler
 
+    def test_rabbitmq_has_to_confirm_what_leaves_the_outbox(self) -> None:
+        for url, options in (("amqp://", {"confirm_publish": True}), ("memory://", {})):
+            app = Celery(set_as_current=False)
+            config = {"CELERY_BROKER_URL": url, "CELERY_BROKER_TRANSPORT_OPTIONS": {}}
+            app.config_from_object(config, namespace="CELERY")
+            Scheduler(app=app).close()
+            assert app.pool.connection.transport_options == options
+
     def task(self, **fields: Any) -> PeriodicTask:
         fields = fields or {"interval": IntervalSchedule.objects.create(every=60, period="seconds")}
         return PeriodicTask.objects.create(name="greet", task=greet.name, args='["ada"]', **fields)

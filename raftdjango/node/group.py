@@ -376,8 +376,10 @@ class Group:
     def _on_facts(self, facts: MemberFacts) -> None:
         self.compaction.hold(facts.held)
         for member in facts.members:
-            if member.id == self.node_id and member.copy_from and facts.term == self.term:
-                self._on_behind(self.name, member.copy_from)
+            # The leader may not know yet that this node has taken one.
+            lacks = member.id == self.node_id and member.copy_from > self.applied_index
+            if lacks and facts.term == self.term:
+                self.take_copy(member.copy_from)
 
     def _on_forward_answer(self, item: ForwardAnswer) -> None:
         if item.result == ForwardAnswer.ACCEPTED:
@@ -483,11 +485,11 @@ class Group:
         """Go on from what is on disk."""
         self._on_behind(self.name, None)
 
-    def take_copy(self) -> None:
+    def take_copy(self, index_min: int = 1) -> None:
         """Have another member's copy take the place of this database, and open the group anew."""
         # The copy may be as of this index, and the log has to go on from there.
         self.compaction.end()
-        self._on_behind(self.name, max(self.applied_index, 1))
+        self._on_behind(self.name, max(self.applied_index, index_min))
 
     def leave_service(self, why: str) -> None:
         """Take no writes until the group is opened anew; the log goes on, for the others."""
@@ -509,7 +511,7 @@ class Group:
         self.applier_fault = f"{error}" or type(error).__name__
         if isinstance(error, FileMissing) and len(self.forming.members) > 1:
             logger.warning("Group %s: %s It takes another's copy.", self.name, error)
-            self._on_behind(self.name, error.index)
+            self.take_copy(error.index)
             return
         logger.critical(
             "Group %s: node %s has stopped applying at index %d: %s Mend the cause and restart "

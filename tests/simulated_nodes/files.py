@@ -53,7 +53,8 @@ def write_by_hand(world, machine) -> None:
 
     Once, so that most nodes have what is right.
     """
-    if len(world.machines) > 2 and not world.coverage[BY_HAND] and machine.serves:
+    staying = len(world.machines) - len(world.leaving)
+    if staying > 2 and not world.coverage[BY_HAND] and machine.serves:
         with closing(sqlite3.connect(machine.database)) as shell:
             if not shell.execute("PRAGMA table_info(note)").fetchall():
                 return  # A power cut took it, and the log has not brought it back yet.

@@ -40,6 +40,7 @@ def test_promises_are_kept_whatever_fails():
         pytest.param(800038, id="the log was compacted beyond the copy on its way"),
         pytest.param(900220, id="a copy was begun again and again"),
         pytest.param(2000063, id="a power cut after a checkpoint and a restart"),
+        pytest.param(2000205, id="a copy was asked for again, and was older than the log"),
     ],
 )
 def test_seeds_that_have_failed(seed):

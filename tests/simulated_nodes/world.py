@@ -276,7 +276,9 @@ class World:
             self.machines[-1].start()
 
     def _remove_a_machine(self, machine: Machine) -> None:
-        if len(self.machines) < 2 or not self._are_settled():
+        # Of two that differ, only an operator can tell which is right.
+        fewest = 3 if self.coverage[files.BY_HAND] else 1
+        if len(self.machines) <= fewest or not self._are_settled():
             return
         member = next(
             row["member"] for row in machine.status()["members"] if row["id"] == machine.name

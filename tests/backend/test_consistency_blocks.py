@@ -179,9 +179,12 @@ class TestAWriteThatFindsNothing:
             ada.save()
         assert balance() == 7, "not what was computed from before"
 
+    @pytest.mark.parametrize("has_captured", [False, True])
     def test_an_empty_write_after_a_read_and_an_undone_write_does_not_conflict(
-        self, node: Node
+        self, node: Node, has_captured: bool
     ) -> None:
+        if has_captured:  # Then the block takes the write lock without a replay.
+            connection.replication.capture.renew()
         with transaction.atomic():
             savepoint = connection.savepoint()
             create("undone")

@@ -33,13 +33,7 @@ def balance(name: str = "ada") -> int:
     return Account.objects.get(name=name).balance
 
 
-class Fresh(TransactionTestCase):
-    def setUp(self) -> None:
-        # A schema that another test has changed is followed by the first write that is executed.
-        connection.close()
-
-
-class TestWaiting(Fresh):
+class TestWaiting(TransactionTestCase):
     def test_others_write_meanwhile(self) -> None:
         ada = create("ada")
         with entries() as found, transaction.atomic():
@@ -189,7 +183,7 @@ class TestWaiting(Fresh):
         assert names() == ["ada", "carl", "eva"]
 
 
-class TestConstraints(Fresh):
+class TestConstraints(TransactionTestCase):
     """They fail where the statement stands, as on any database."""
 
     def test_unique_values(self) -> None:

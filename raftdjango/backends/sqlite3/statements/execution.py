@@ -288,7 +288,7 @@ class Statements:
         Once is enough: the next view is newer than the block's beginning.
         """
         block = self.transaction.block
-        if statement.cursor.changed_rows or block.renewed or block.wrote:
+        if statement.cursor.changed_rows or block.renewed or block.wrote or block.has_written:
             return False
         if not block.script.complete:
             return False

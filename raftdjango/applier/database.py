@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 STATEMENTS_CACHED = 512
+OPEN_S = 30.0
+"""How long a new connection waits for the file.  The first connection after a crash has it to itself while it
+recovers SQLite's write-ahead log, and so has the last one while it closes."""
 WAL_KEPT_BYTES = 64 * 1024 * 1024
 """Of SQLite's write-ahead log, when it begins anew."""
 COPY_STEP_PAGES = 256
@@ -31,11 +34,11 @@ def open_database(
     """Connect as the applier does: raw values, no implicit transactions, WAL.
 
     With `for_applier=False` the connection can only read.  `timeout_s` is SQLite's own patience
-    with locks; the applier has its own (see `Applier`).
+    with the write lock; the applier has its own (see `Applier`).
     """
     connection = sqlite3.connect(
         str(path),
-        timeout=timeout_s,
+        timeout=max(timeout_s, OPEN_S),
         isolation_level=None,
         check_same_thread=False,
         cached_statements=STATEMENTS_CACHED,
@@ -53,6 +56,9 @@ def open_database(
     connection.execute("PRAGMA cache_size = -16384")
     # What one large entry needed is given back.
     connection.execute(f"PRAGMA journal_size_limit = {WAL_KEPT_BYTES}")
+    # A connection that has read in WAL mode keeps all others from having the file to themselves.
+    connection.execute("PRAGMA schema_version").fetchall()
+    connection.execute(f"PRAGMA busy_timeout = {int(timeout_s * 1000)}")
     return connection
 
 

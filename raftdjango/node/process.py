@@ -151,7 +151,7 @@ class RaftNode:
         try:
             return open_group(self.settings, name, database, join=self._join is not None)
         except DatabaseIncomplete as incomplete:
-            with closing(open_database(database, for_applier=False, timeout_s=5.0)) as connection:
+            with closing(open_database(database, for_applier=False)) as connection:
                 members = read_members(connection)
             if len(self.settings.nodes) == 1 and len(members) <= 1:
                 raise

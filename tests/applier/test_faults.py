@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import threading
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -235,3 +236,18 @@ def test_another_database_in_its_place_is_not_written(replica, tmp_path, replace
     assert "Restart the raftnode" in str(caught.value)
     assert node.dump() == before
     assert not node.connection.in_transaction
+
+
+@pytest.mark.parametrize("for_applier", [True, False])
+def test_opening_waits_for_a_connection_that_has_the_file_to_itself(tmp_path, for_applier):
+    """As a worker has while it recovers SQLite's write-ahead log after the raftnode was killed."""
+    other = open_database(tmp_path / "db.sqlite3")
+    other.execute("PRAGMA locking_mode = EXCLUSIVE")
+    other.execute(SCHEMA)
+    closing_other = threading.Timer(0.2, other.close)
+    closing_other.start()
+    with closing(open_database(tmp_path / "db.sqlite3", for_applier=for_applier)) as connection:
+        assert connection.execute("SELECT count(*) FROM t").fetchall() == [(0,)]
+        if for_applier:
+            assert connection.execute("PRAGMA busy_timeout").fetchall() == [(0,)]
+    closing_other.join()

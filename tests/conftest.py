@@ -1,12 +1,14 @@
 """For the whole suite: with `RAFTDJANGO_SKIP_NOTHING` set, a test that would be skipped fails.
 
-And no test fails for taking long: Hypothesis' deadline per example is off.
+No test fails for taking long: Hypothesis' deadline per example is off.  A failure shows the end of the logs
+of the test's cluster.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -27,4 +29,10 @@ def pytest_runtest_makereport(
         reason: Any = report.longrepr
         report.outcome = "failed"
         report.longrepr = f"skipped, which continuous integration does not allow: {reason}"
+    if report.failed:
+        folders = {getattr(each, "folder", None) for each in getattr(item, "funcargs", {}).values()}
+        for log in sorted(
+            log for each in folders if isinstance(each, Path) for log in each.glob("*/*.log")
+        ):
+            report.sections.append((str(log), log.read_text(errors="replace")[-2000:]))
     return report

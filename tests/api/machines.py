@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import shutil
-import socket
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import Settings
 from raftdjango.node.process import RaftNode
+from tests.cluster.harness import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -22,9 +21,7 @@ GROUP = "default"
 
 def free_urls(*names: str) -> dict[str, str]:
     """Free addresses."""
-    with contextlib.ExitStack() as stack:
-        taken = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in names]
-        ports = [sock.getsockname()[1] for sock in taken]
+    ports = free_ports(len(names))
     return {name: f"http://127.0.0.1:{port}" for name, port in zip(names, ports, strict=True)}
 
 

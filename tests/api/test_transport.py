@@ -18,6 +18,7 @@ from raftcore.types import Entry, EntryKind
 from raftdjango.node.peers.peer_pb2 import MemberFacts
 from tests.api.nodes import make_node, running, until
 from tests.api.test_forming import bind
+from tests.cluster.harness import free_ports
 
 
 def heartbeat(sequence: int = 1) -> Heartbeat:
@@ -72,22 +73,24 @@ def test_large_batches_travel_in_pieces() -> None:
 
 def test_a_restarted_peer_is_found_again_and_takes_no_old_requests() -> None:
     async def main() -> None:
-        async with running(make_node("n1"), make_node("n2")) as (n1, n2):
+        listen = f"127.0.0.1:{free_ports(1)[0]}"
+        async with running(make_node("n1"), make_node("n2", listen=listen)) as (n1, n2):
+            link = n1.transport._links["n2"]
+            await until(lambda: link.entries.own and link.entries.theirs)
             n1.transport.send("n2", append(b"one"))
             await until(lambda: n2.group.items)
             urls = {"n1": n1.url, "n2": n2.url}
-            port = n2.server.address[1]
             await n2.stop()
-            again = make_node("n2", listen=f"127.0.0.1:{port}")
+            again = make_node("n2", listen=listen)
             n1.transport.send("n2", append(b"lost"))
-            await until(lambda: n1.group.cut_off)
+            await until(lambda: not link.entries.own and not link.entries.theirs)
+            assert n1.group.cut_off
             n1.transport.send("n2", append(b"lost, too"))
-            await until(lambda: n1.group.lost)
+            await until(lambda: ("n2", append(b"lost, too")) in n1.group.lost)
             await again.listen()
             await again.join(urls)
             try:
                 assert again.transport.signer.boot != n2.transport.signer.boot
-                link = n1.transport._links["n2"]
                 await until(lambda: link.control.own and link.entries.own)
                 n1.transport.send("n2", heartbeat(7))
                 n1.transport.send("n2", append(b"two"))
@@ -103,8 +106,7 @@ def test_an_unreachable_peer_costs_one_line_and_no_memory(caplog: pytest.LogCapt
     async def main() -> None:
         n1 = make_node("n1", heartbeat_ms=5)
         await n1.listen()
-        with socket.create_server(("127.0.0.1", 0)) as closed:
-            nowhere = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        nowhere = f"http://127.0.0.1:{free_ports(1)[0]}"
         await n1.join({"n1": n1.url, "n2": nowhere})
         try:
             for sequence in range(1000):

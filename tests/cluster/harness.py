@@ -7,6 +7,7 @@ import os
 import queue
 import re
 import resource
+import secrets
 import signal
 import socket
 import sqlite3
@@ -15,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -32,6 +33,8 @@ from tests.cluster.forked import Forked
 ROOT = Path(__file__).resolve().parent.parent.parent
 PATIENCE_S = 180.0
 """Only what is broken takes so long, however busy the machine is."""
+RESERVED_MAX = 100
+_reserved: list[int] = []
 
 Process = Forked | subprocess.Popen[bytes]
 
@@ -47,15 +50,26 @@ def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = PATIE
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that no process listens on now."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for sock in sockets:
-            sock.bind(("127.0.0.1", 0))
-        return [sock.getsockname()[1] for sock in sockets]
-    finally:
-        for sock in sockets:
-            sock.close()
+    """Ports that are free, and stay so while their node is down.
+
+    The system gives no socket a port below 32768 by itself, and tests in other processes see by the UDP
+    port of the same number that one is taken.
+    """
+    ports: list[int] = []
+    while len(ports) < count:
+        port = 12_000 + secrets.randbelow(20_000)
+        with (
+            socket.socket(type=socket.SOCK_DGRAM) as udp,
+            socket.socket() as tcp,
+            suppress(OSError),
+        ):
+            udp.bind(("127.0.0.1", port))
+            tcp.bind(("127.0.0.1", port))
+            _reserved.append(udp.detach())
+            ports.append(port)
+    while len(_reserved) > RESERVED_MAX:
+        os.close(_reserved.pop(0))
+    return ports
 
 
 def run_module(command: Sequence[str], root: Path, **options: Any) -> Process:

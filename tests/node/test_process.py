@@ -25,6 +25,7 @@ import requests
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
 from raftdjango.writeset import VerdictKind
+from tests.cluster.harness import free_ports
 from tests.node.nodes import PATIENCE_S, command, insert, make_table, wait_until
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -40,9 +41,7 @@ class Machine:
         self.output = self.folder / "output.log"
         self.process: subprocess.Popen[bytes] | None = None
         self.clients: list[SocketClient] = []
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            self.url = f"http://127.0.0.1:{free.getsockname()[1]}"
+        self.url = f"http://127.0.0.1:{free_ports(1)[0]}"
 
     def environment(self, settings: dict[str, Any]) -> dict[str, str]:
         return {

@@ -27,6 +27,7 @@ from raftdjango.writeset.rows import (
     INTEGER_MAX,
     PARAMETERS_MAX,
     pack_row,
+    pack_rows,
     unpack_row,
     unpack_rows,
 )
@@ -79,14 +80,13 @@ def encode_rows(run: Sequence[Any], message: pb.Operation) -> None:
     first = run[0]
     message.kind, message.rows = _ROWS[type(first)], len(run)
     if isinstance(first, Insert):
-        message.new = b"".join([pack_row(each.row) for each in run])
+        message.new = pack_rows([each.row for each in run])
         return
-    message.key = b"".join([pack_row(each.key) for each in run])
+    message.key = pack_rows([each.key for each in run])
     message.before = b"".join([each.before for each in run])
     if isinstance(first, Update) and first.changes:
         message.columns.extend([place for place, _ in first.changes])
-        values = [pack_row([value for _, value in each.changes]) for each in run]
-        message.new = b"".join(values)
+        message.new = pack_rows([[value for _, value in each.changes] for each in run])
 
 
 def decode_rows(message: pb.Operation, tables: Sequence[Table]) -> list[Operation]:
@@ -97,7 +97,7 @@ def decode_rows(message: pb.Operation, tables: Sequence[Table]) -> list[Operatio
     columns = _positions(tuple(message.columns), table)
     width = len(columns) if kind == UPDATE else len(table.columns)
     new = unpack_rows(message.new, width)
-    if any(len(row) != width for row in new):
+    if set(map(len, new)) - {width}:
         raise MalformedCommand(f"Rows of {table.name!r} have too few values.")
     keys = _keys(message, table) if kind != INSERT else ()
     if {message.rows} != {len(each) for each in (new, keys) if each}:

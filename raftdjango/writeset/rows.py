@@ -7,7 +7,9 @@ Everything read here may come from another machine, so sizes are bounded before 
 
 from __future__ import annotations
 
+import re
 from hashlib import blake2b
+from itertools import chain, compress, islice
 from typing import TYPE_CHECKING, Any
 
 import msgpack  # type: ignore[import-untyped]
@@ -28,8 +30,10 @@ INTEGER_MAX = 2**63 - 1
 
 _STORAGE = frozenset({type(None), int, float, str, bytes})
 _UNPACK_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
-_UINT64 = b"\xcf"
-"""How MessagePack marks integers beyond SQLite's; without this byte there is none to look for."""
+_UINT64 = re.compile(rb"\xcf[\x80-\xff]")
+"""How MessagePack begins integers beyond SQLite's; without these bytes there is none to look for."""
+_ROWS_AT_ONCE = 64
+"""Their values are checked together.  No other thread runs meanwhile."""
 
 
 def _storage(value: Any) -> Value:
@@ -59,9 +63,19 @@ def pack_row(row: Sequence[Value]) -> bytes:
     if not _STORAGE.issuperset(map(type, row)):
         row = storage_row(row)
     packed: bytes = msgpack.packb(row)
-    if _UINT64 in packed and _too_large(row):
+    if _UINT64.search(packed) and _too_large(row):
         raise OverflowError("An integer does not fit into 64 bits.")
     return packed
+
+
+def pack_rows(rows: Sequence[Sequence[Value]]) -> bytes:
+    """Rows as `pack_row` packs them, one after the other."""
+    if not _STORAGE.issuperset(map(type, chain.from_iterable(rows))):
+        rows = list(map(storage_row, rows))
+    packed = list(map(msgpack.Packer().pack, rows))
+    if any(map(_too_large, compress(rows, map(_UINT64.search, packed)))):
+        raise OverflowError("An integer does not fit into 64 bits.")
+    return b"".join(packed)
 
 
 def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
@@ -80,7 +94,10 @@ def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
         )
     except _UNPACK_ERRORS as error:
         raise MalformedCommand(f"A row is not a MessagePack array: {error!r}.") from None
-    return _checked(row, may_be_large=_UINT64 in data)
+    if type(row) is not tuple:
+        raise MalformedCommand("A row is not an array.")
+    _check(row, data)
+    return row
 
 
 def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
@@ -93,16 +110,22 @@ def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
         max_ext_len=0,
     )
     rows: list[Row] = []
-    end, may_be_large = 0, _UINT64 in data
-    try:
-        unpacker.feed(data)
-        for row in unpacker:
-            rows.append(_checked(row, may_be_large=may_be_large))
-            end = unpacker.tell()
-    except _UNPACK_ERRORS as error:
-        raise MalformedCommand(f"Rows are not MessagePack arrays: {error!r}.") from None
-    if end != len(data):
-        raise MalformedCommand("Rows end in the middle of one.")
+    end = 0
+    unpacker.feed(data)
+    while end < len(data):
+        start, some = end, []
+        try:
+            for row in islice(unpacker, _ROWS_AT_ONCE):
+                some.append(row)
+                end = unpacker.tell()
+        except _UNPACK_ERRORS as error:
+            raise MalformedCommand(f"Rows are not MessagePack arrays: {error!r}.") from None
+        if not some:
+            raise MalformedCommand("Rows end in the middle of one.")
+        if set(map(type, some)) != {tuple}:
+            raise MalformedCommand("A row is not an array.")
+        _check(list(chain.from_iterable(some)), data[start:end])
+        rows += some
     return tuple(rows)
 
 
@@ -113,15 +136,11 @@ def _too_large(row: Sequence[Any]) -> bool:
     return False
 
 
-def _checked(unpacked: Any, *, may_be_large: bool) -> Row:
-    if type(unpacked) is not tuple:
-        raise MalformedCommand("A row is not an array.")
-    row: Row = unpacked
-    if not _STORAGE.issuperset(map(type, row)):
+def _check(values: Sequence[Any], packed: bytes) -> None:
+    if not _STORAGE.issuperset(map(type, values)):
         raise MalformedCommand("A row holds a value that is no SQLite storage class.")
-    if may_be_large and _too_large(row):
+    if _UINT64.search(packed) and _too_large(values):
         raise MalformedCommand("An integer in a row does not fit into 64 bits.")
-    return row
 
 
 def row_digest(row: Sequence[Value]) -> bytes:

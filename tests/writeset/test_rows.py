@@ -11,6 +11,7 @@ from django.utils.safestring import mark_safe
 
 from raftdjango.writeset import MalformedCommand, pack_row, row_digest, storage_row, unpack_row
 from raftdjango.writeset.digests import tables_digest, user_tables
+from raftdjango.writeset.rows import pack_rows, unpack_rows
 
 
 class Number(enum.IntEnum):
@@ -71,3 +72,30 @@ def test_a_tables_digest_is_of_storage_values_in_the_order_of_the_key():
         assert digest == tables_digest(two, ["T x", "missing"]), "the column's affinity made it 5"
         two.execute("UPDATE \"T x\" SET b = 6 WHERE a = 'z'")
         assert digest != tables_digest(two, ["T x", "missing"])
+
+
+@pytest.mark.parametrize("count", [0, 1, 64, 65, 200])
+def test_many_rows_are_packed_as_single_ones(count):
+    rows = [
+        (n, True, 2**63 - 1, "\u03c0", memoryview(b"\xcf\xff"), None, 1.5) for n in range(count)
+    ]
+    packed = pack_rows(rows)
+    assert packed == b"".join(map(pack_row, rows))
+    assert unpack_rows(packed, 7) == tuple(rows)
+    with pytest.raises(OverflowError):
+        pack_rows([*rows, (2**63,)])
+
+
+@pytest.mark.parametrize("before", [0, 63, 64, 127, 130])
+@pytest.mark.parametrize(
+    ("wrong", "words"),
+    [
+        (b"\x91\xcf\x80" + bytes(7), "64 bits"),
+        (b"\x91\xc3", "no SQLite storage class"),
+        (b"\xa1x", "not an array"),
+        (b"\x92\x01", "in the middle"),
+    ],
+)
+def test_a_wrong_row_is_found_behind_any_number_of_others(before, wrong, words):
+    with pytest.raises(MalformedCommand, match=words):
+        unpack_rows(pack_row((1, 2)) * before + wrong, 2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 from django.db import IntegrityError, OperationalError, connection, transaction
@@ -321,6 +322,23 @@ class TestCommit(TransactionTestCase):
             Booking.objects.create(account_id=key)
             Account.objects.create(pk=key, name="late")
         assert Booking.objects.get().account.name == "late"
+
+    def test_an_oversized_bulk_create_is_refused_before_any_row_is_inserted(self) -> None:
+        account = Account.objects.create(name="ada")
+
+        def create(count, pk=None, **options):
+            made = [Booking(pk=pk, account=account, note="x" * 1_000) for _ in range(count)]
+            Booking.objects.bulk_create(made, batch_size=2, **options)
+
+        with mock.patch.object(connection.replication.client, "transaction_bytes_max", 10_000):
+            with pytest.raises(TransactionTooLarge, match="first 10 of 100 objects"):
+                create(100)
+            create(8)
+            create(100, far_key(), ignore_conflicts=True)
+            with transaction.atomic():
+                create(100)
+                transaction.set_rollback(True)
+        assert Booking.objects.count() == 9
 
     def test_an_oversized_transaction_is_refused_before_sending(self) -> None:
         client = connection.replication.client

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
+from raftdjango.backends.sqlite3.statements import waiting as waiting_writes
 from raftdjango.backends.sqlite3.transactions.block import State
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.models import NamedLock
@@ -47,6 +49,14 @@ class TestWaiting(TransactionTestCase):
         assert Booking.objects.get().account == bob
         kinds = [type(operation) for operation in found[-1].operations]
         assert kinds == [Insert, Insert, Update]
+
+    def test_the_limit_is_of_statements_and_not_of_rows(self) -> None:
+        with mock.patch.object(waiting_writes, "STEPS_MAX", 5), transaction.atomic():
+            Account.objects.bulk_create([Account(name=f"{n}") for n in range(50)], batch_size=10)
+            assert waiting() == 50
+            create("one more")
+            assert waiting() == 0
+        assert Account.objects.count() == 51
 
     def test_a_block_reads_its_writes_however_the_table_is_named(self) -> None:
         join = "SELECT slug FROM (SELECT slug, 7 AS balance FROM backend_tag) JOIN backend_account USING (balance)"

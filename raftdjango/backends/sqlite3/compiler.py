@@ -54,6 +54,7 @@ PLAIN = frozenset(
     {type(None), bool, int, float, str, bytes, Decimal, dt.date, dt.datetime, dt.time}
 )
 """Types of values that can be nothing but a parameter."""
+_SIZED = frozenset({str, bytes, memoryview})
 
 
 class _TextOnce:
@@ -127,6 +128,19 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
         )
         self._rows = (list(fields), list(param_rows)) if literal else None
         return placeholder_rows, param_rows
+
+    def bytes_to_commit(self) -> int:
+        """What the rows of the SQL made last add to the write-set at least.
+
+        0 where they may be ignored, or undone by a block around `bulk_create()`.
+        """
+        is_alone = self.connection.commit_on_exit and len(self.connection.atomic_blocks) == 1
+        if self._rows is None or self.query.on_conflict is not None or not is_alone:
+            return 0
+        fields, rows = self._rows
+        return len(fields) * len(rows) + sum(
+            [len(each) for row in rows for each in row if type(each) in _SIZED]
+        )
 
     def _operations(self) -> tuple[BlindInsert, ...]:
         """The rows as blind operations; empty if the statement needs executing."""

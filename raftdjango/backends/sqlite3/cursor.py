@@ -195,25 +195,15 @@ def kept(params: Any) -> Any:
     if isinstance(params, (list, tuple)):
         if _STORED.issuperset(map(type, params)):
             return tuple(params)
-        return tuple(
-            [each if type(each) in _STORED else _bytes_or(_adapt(each)) for each in params]
-        )
+        return storage_parameters(params)
     return params
-
-
-def _bytes_or(value: Any) -> Any:
-    return bytes(value) if isinstance(value, (bytearray, memoryview)) else value
 
 
 def storage_parameters(params: Sequence[Any] | None) -> tuple[Any, ...]:
     """Parameters as storage classes, by the driver's own adapters."""
-    return tuple(_adapt(value) for value in params or ())
+    return tuple([each if type(each) in _STORED else _adapt(each) for each in params or ()])
 
 
 def _adapt(value: Any) -> Any:
-    if type(value) in _STORED:
-        return value
-    try:
-        return sqlite3.adapt(value)  # type: ignore[call-overload]
-    except sqlite3.ProgrammingError:
-        return value
+    value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
+    return bytes(value) if isinstance(value, (bytearray, memoryview)) else value

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import operations as sqlite3
 
+from raftdjango.exceptions import TransactionTooLarge
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
@@ -18,7 +20,8 @@ if TYPE_CHECKING:
 class Bulk:
     """The objects of a `bulk_create()`, and the SQL of its INSERTs.
 
-    All of it is made before the first INSERT takes the local write lock, which others wait for.
+    All of it is made before the first INSERT takes the local write lock, which others wait for.  So too
+    many objects are refused before any is inserted.
     """
 
     def __init__(self, objs: Sequence[Any] = ()) -> None:
@@ -33,11 +36,19 @@ class Bulk:
             return None  # An object that is saved by itself may have changed since.
         if self._objs and batch[0] is self._objs[0]:
             objs, self._objs = self._objs, ()
+            made, size = [], 0
             for start in range(0, len(objs), len(batch)):
                 compiler.query.objs = objs[start : start + len(batch)]
-                self._made.append((objs[start], compiler.as_sql()))
+                made.append((objs[start], compiler.as_sql()))
+                size += compiler.bytes_to_commit()
+                if size > (most := compiler.connection.replication.client.transaction_bytes_max):
+                    raise TransactionTooLarge(
+                        f"The first {start + len(compiler.query.objs):,} of {len(objs):,} objects come to "
+                        f"more than RAFTDJANGO['TRANSACTION_BYTES_MAX'], which is {most:,}. Nothing was "
+                        "written. Split them among several calls of bulk_create()."
+                    )
             compiler.query.objs = batch
-            self._made.reverse()
+            self._made = made[::-1]
         if not self._made or self._made[-1][0] is not batch[0]:
             return None
         return self._made.pop()[1]

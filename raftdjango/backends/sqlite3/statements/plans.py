@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.guard import PRODUCT_PREFIX
 from raftdjango.backends.sqlite3.capture.tables import quote
-from raftdjango.backends.sqlite3.statements.blind import BY_KEY, TEXT_LENGTH_MAX
+from raftdjango.backends.sqlite3.statements.blind import BY_KEY
 from raftdjango.exceptions import NotReplicable
 
 if TYPE_CHECKING:
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.triggers import Capture
     from raftdjango.writeset import Row, Table
 
-PLANS_MAX = 1_000
+PLANS_BYTES_MAX = 256 * 1024
+"""Of the texts whose plans a connection keeps, beside the last one."""
 
 _NAME = r'"(?:[^"]|"")+"'
 _INSERT = re.compile(rf"INSERT INTO ({_NAME}) \(({_NAME}(?:, {_NAME})*)\) VALUES ")
@@ -122,10 +123,9 @@ def plan_of(capture: Capture, sql: str) -> Plan:
         found = _read_insert(capture, sql, insert)
     elif update := BY_KEY.fullmatch(sql):
         found = _read_update(capture, update)
-    if len(sql) <= TEXT_LENGTH_MAX:
-        if len(plans) >= PLANS_MAX:
-            plans.clear()
-        plans[sql] = found
+    if len(sql) + sum(map(len, plans)) > PLANS_BYTES_MAX:
+        plans.clear()
+    plans[sql] = found
     return found
 
 

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.transactions.script import Statement
     from raftdjango.writeset import Row
 
-ROWS_MAX = 20_000
-"""More do not wait: the block has to be able to run again to execute them."""
+STEPS_MAX = 20_000
+"""After so many statements no write waits: the block has to be able to run again to execute those that do."""
 
 
 class _Unsure(Exception):
@@ -62,7 +62,7 @@ class Waiting:
         if not statement.is_of_rows or statement.many or type(params) is not tuple:
             return False
         block, plans = transaction.block, transaction.capture.waiting_plans
-        if len(block.waiting) >= ROWS_MAX or ANY_TABLE in block.waiting_tables:
+        if len(block.script.steps) >= STEPS_MAX or ANY_TABLE in block.waiting_tables:
             return False
         if statement.sql in plans and plans[statement.sql] is None:
             return False
@@ -133,8 +133,8 @@ class Waiting:
         given = storage_row(statement.params)
         taken: set[tuple[str, tuple[int, ...], Row]] = set()
         rows = []
-        for start in range(0, len(given), width):
-            row = numbers_in(tuple([given[start + at] for at in order]), rules.numeric)
+        for ordered in zip(*[given[at::width] for at in order], strict=True):
+            row = numbers_in(ordered, rules.numeric)
             self._check(rules, row)
             for places, sql in rules.unique:
                 values = tuple([row[place] for place in places])
@@ -156,7 +156,7 @@ class Waiting:
             last = block.waiting_keys[table.name] = value
         if plan.returning:
             names = tuple([table.columns[place] for place in table.key])
-            keys = [table.key_of(row) for row in rows]
+            keys = [(row[table.key[0]],) for row in rows]
             statement.cursor.answer_unexecuted(Unexecuted(len(rows), last, names), keys)
         else:
             statement.cursor.answer_unexecuted(Unexecuted(len(rows), last))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -126,7 +127,10 @@ class NodeClient(Protocol):
 
 
 class ProposalIds:
-    """Proposal ids of this process: 16 random bytes and a counter, anew after a fork."""
+    """Proposal ids of this process: a counter that follows the clock, and 16 random bytes, anew after a fork.
+
+    So the ids of all workers sort by time, and a commit stores its outcomes on one page of the database.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -139,8 +143,8 @@ class ProposalIds:
         with self._lock:
             if self._pid != os.getpid():
                 self._pid, self._process, self._counter = os.getpid(), os.urandom(16), 0
-            self._counter += 1
-            return self._process + self._counter.to_bytes(8, "big")
+            self._counter = max(self._counter + 1, time.time_ns())
+            return self._counter.to_bytes(8, "big") + self._process
 
 
 proposal_ids = ProposalIds()

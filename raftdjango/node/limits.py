@@ -68,12 +68,12 @@ COPY_PIECE_BYTES = 1024 * 1024
 COPY_IDLE_S = 60.0
 """After so long without a question a copy is given up."""
 
-LOG_HERE_ENTRIES_MAX = 16
+LOG_HERE_ENTRIES_MAX = 64
 """Entries that the event loop itself writes in one batch; with more, it has better things to do."""
 LOG_HERE_BYTES_MAX = 64 * 1024
 LOG_HERE_S = 0.002
 """What writing a batch may have taken lately for the loop to wait for the next."""
-APPLY_HERE_ENTRIES_MAX = 8
+APPLY_HERE_ENTRIES_MAX = 32
 """Entries that the event loop itself applies in one batch."""
 APPLY_HERE_BYTES_MAX = 16 * 1024
 """Of which the applier refuses more than some dozens of rows, and long ones: a few milliseconds remain."""

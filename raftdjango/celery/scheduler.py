@@ -61,6 +61,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._lock: HeldLock | None = None
         self._renewed_at = 0.0
         self._broker_is_away = False
+        self._is_ticking = self._was_interrupted = False
         super().__init__(*args, **kwargs)
         if self.app.connection_for_write().transport.driver_type == "amqp":
             # Else a task leaves the outbox before RabbitMQ has it on disk.  In place, since a setting with
@@ -77,6 +78,16 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
         """Send what is due, if this scheduler is the active one; seconds until the next look."""
+        try:
+            self._is_ticking = True
+            return self._tick()
+        finally:
+            self._is_ticking = False
+            if self._was_interrupted:
+                self.close()
+                raise SystemExit  # As beat's handler did; a callback of SQLite may have swallowed that.
+
+    def _tick(self) -> float:
         try:
             if not self._is_active():
                 return TICK_S
@@ -96,6 +107,10 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
 
     def close(self) -> None:
         """Have another scheduler go on at once."""
+        # Beat calls this from its signal handler, perhaps in the middle of a write: `tick` calls it again.
+        self._was_interrupted = self._is_ticking
+        if self._was_interrupted:
+            return
         lock, self._lock = self._lock, None
         if lock is not None:
             try:

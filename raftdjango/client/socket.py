@@ -67,7 +67,8 @@ class SocketClient:
         self._database = database or database_path(alias)
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        self._is_asking = False
         self._cluster_time_ms = 0
         self._cluster_time_at = 0.0
         self._level = 1
@@ -105,7 +106,7 @@ class SocketClient:
         request.propose.proposal_id = proposal_id
         request.propose.command = command
         try:
-            answer = self._ask_until(request, timeout_s)
+            answer = self._request(request, timeout_s)
         except Doubt as doubt:
             raise self._uncertain(proposal_id, command, doubt) from doubt
         outcome = answer.outcome
@@ -208,17 +209,29 @@ class SocketClient:
     def close(self) -> None:
         """See `NodeClient.close`."""
         with self._lock:
-            if self._stream is not None:
-                self._stream.close()
-                self._stream = None
+            self._disconnect()
 
     def _ask_read(
         self, request: channel_pb2.Request | None, timeout_s: float
     ) -> channel_pb2.Answer:
         try:
-            return self._ask_until(request, timeout_s)
+            return self._request(request, timeout_s)
         except Doubt as doubt:  # a question leaves no doubt: nothing was to be written
             raise ClusterUnavailable(f"The raftnode did not answer: {doubt}") from doubt
+
+    def _request(self, request: channel_pb2.Request | None, timeout_s: float) -> channel_pb2.Answer:
+        """One at a time: other threads wait, but a signal handler would wait for its own thread."""
+        with self._lock:
+            if self._is_asking:
+                raise OperationalError(
+                    f"{NOTHING_WRITTEN}a signal handler used the database connection while that waited "
+                    "for the raftnode. Set a flag in the handler, and write after it has returned."
+                )
+            try:
+                self._is_asking = True
+                return self._ask_until(request, timeout_s)
+            finally:
+                self._is_asking = False
 
     def _ask_until(
         self, request: channel_pb2.Request | None, timeout_s: float
@@ -233,32 +246,31 @@ class SocketClient:
         pause = RECONNECT_S_MIN
         doubtful = False
         why = self._no_raftnode
-        with self._lock:
-            while True:
-                sent = False
-                try:
-                    stream = self._connected(deadline)
-                    if request is None:
-                        return channel_pb2.Answer()
-                    request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
-                    sent = True
-                    answer = self._ask(stream, request, deadline + ANSWER_GRACE_S)
-                    if answer.WhichOneof("body") != "refusal":
-                        return answer
-                    why = self._refused(answer.refusal, doubtful=doubtful)
-                except ConnectionLost as lost:
-                    self._disconnect()
-                    doubtful = doubtful or sent
-                    why = str(lost)
-                except BaseException:
-                    self._disconnect()  # perhaps in the middle of a frame
-                    raise
-                left = deadline - time.monotonic()
-                is_gone = gone.for_good(why)
-                if left <= 0 or (is_gone and not doubtful):
-                    break
-                time.sleep(min(left, pause * (0.5 + random.random())))  # noqa: S311 - jitter
-                pause = min(pause * 2, RECONNECT_S_MAX)
+        while True:
+            sent = False
+            try:
+                stream = self._connected(deadline)
+                if request is None:
+                    return channel_pb2.Answer()
+                request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
+                sent = True
+                answer = self._ask(stream, request, deadline + ANSWER_GRACE_S)
+                if answer.WhichOneof("body") != "refusal":
+                    return answer
+                why = self._refused(answer.refusal, doubtful=doubtful)
+            except ConnectionLost as lost:
+                self._disconnect()
+                doubtful = doubtful or sent
+                why = str(lost)
+            except BaseException:
+                self._disconnect()  # perhaps in the middle of a frame
+                raise
+            left = deadline - time.monotonic()
+            is_gone = gone.for_good(why)
+            if left <= 0 or (is_gone and not doubtful):
+                break
+            time.sleep(min(left, pause * (0.5 + random.random())))  # noqa: S311 - jitter
+            pause = min(pause * 2, RECONNECT_S_MAX)
         if doubtful:
             raise Doubt(why)
         raise ClusterUnavailable(f"{NOTHING_WRITTEN}{why}")

@@ -70,8 +70,10 @@ from raftdjango.files.at_once import at_once
 def ask(member):
     if member == "answers":
         return "yes"
+    threading.Event().wait(0.5)  # Python misses a signal that comes just before it begins to wait.
     os.kill(os.getpid(), signal.SIGINT)
     threading.Event().wait()
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores it.
 assert at_once(ask, ["answers"]) == ["yes"]
 try:
     at_once(ask, ["answers", "is silent"])

@@ -21,6 +21,7 @@ from typing import Any
 
 import pytest
 import requests
+from django.db import OperationalError
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
@@ -355,3 +356,28 @@ def test_a_log_that_cannot_be_written_stops_the_node_with_a_message(machine):
     assert "The log of group default could not be written" in machine.log()
     machine.start()
     write(machine.client(), version, 2)
+
+
+def test_a_signal_handler_that_uses_a_waiting_connection_does_not_hang(machine):
+    machine.start()
+    client = machine.client()
+    client.status(timeout_s=PATIENCE_S)
+    read, errors = client._stream._read, []
+
+    def handler(*_):
+        with pytest.raises(OperationalError, match="signal handler") as caught:
+            client.status(timeout_s=PATIENCE_S)
+        errors.append(caught.value)
+        client.close()
+
+    def interrupted(*arguments):
+        signal.raise_signal(signal.SIGUSR1)
+        return read(*arguments)
+
+    client._stream._read = interrupted
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        assert make_table(client)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert len(errors) == 1

@@ -107,6 +107,19 @@ class TestScheduler(TransactionTestCase):
         self.addCleanup(scheduler.close)
         return scheduler
 
+    def test_a_signal_during_a_write_gives_the_lock_back_after_it(self) -> None:
+        scheduler = self.scheduler()
+
+        def interrupted() -> None:
+            with transaction.atomic():
+                assert LockPlace.objects.exists()
+                scheduler.close()
+                raise SystemExit
+
+        with patch.object(scheduler, "_write_due", interrupted), pytest.raises(SystemExit):
+            scheduler.tick()
+        assert not LockPlace.objects.exists()
+
     def test_rabbitmq_has_to_confirm_what_leaves_the_outbox(self) -> None:
         for url, options in (("amqp://", {"confirm_publish": True}), ("memory://", {})):
             app = Celery(set_as_current=False)

@@ -37,8 +37,8 @@ def main() -> None:
         for workload in options.workloads:
             for system in systems:
                 node = system.node_of("leader", 0)
-                workloads = [("create", node), (workload, node)]
-                other, large = Writers(system, workloads, options.seconds).run()
+                workloads = [(workload, node), ("create", node)]
+                large, other = Writers(system, workloads, options.seconds).run(beside=True)
                 cells = (median(large["latencies_s"]), max(other["latencies_s"]))
                 figures = " | ".join(f"{seconds:.2f}" for seconds in cells)
                 print(f"| {workload} | {system.name} | {figures} |", flush=True)

@@ -75,12 +75,13 @@ class Writers:
                 self.stop()
                 raise RuntimeError(f"A writer of {system.name} failed to start.")
 
-    def run(self) -> list[dict[str, Any]]:
-        """Have them write; their reports."""
+    def run(self, *, beside: bool = False) -> list[dict[str, Any]]:
+        """Have them write; their reports.  `beside`: the others go on until the first is done."""
         try:
             for process in self._processes:
                 assert process.stdin is not None
-                process.stdin.write("go\n")
+                goes_on = beside and process is not self._processes[0]
+                process.stdin.write("beside\n" if goes_on else "go\n")
                 process.stdin.flush()
             return [json.loads(process.communicate()[0]) for process in self._processes]
         finally:

@@ -1,10 +1,14 @@
-"""A writer process: says `ready`, waits for a line, writes for some seconds, prints JSON."""
+"""A writer process: says `ready`, waits for a line, writes for some seconds, prints JSON.
+
+After the line `beside` it goes on until its input ends.
+"""
 
 from __future__ import annotations
 
 import json
 import resource
 import sys
+import threading
 import time
 
 import django
@@ -24,11 +28,13 @@ def main() -> None:
     step = (WORKLOADS | LARGE)[workload](owner)
     step(0)
     print("ready", flush=True)
-    sys.stdin.readline()
+    reading = threading.Thread(target=sys.stdin.read, daemon=True)
+    if sys.stdin.readline() == "beside\n":
+        reading.start()
     latencies_s, rows, n = [], 0, 0
     cpu, end = cpu_s(), time.perf_counter() + seconds
     started = before = time.perf_counter()
-    while before < end:
+    while before < end or reading.is_alive():
         n += 1
         rows += step(n)
         after = time.perf_counter()

@@ -24,6 +24,11 @@ if TYPE_CHECKING:
     from raftdjango.client.uncertain import Uncertain
     from raftdjango.writeset import Claim, Claimed, Verdict
 
+INTERRUPTED = (
+    "Nothing was written: a signal handler used the database connection while that waited for the "
+    "raftnode. Set a flag in the handler, and write after it has returned."
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Outcome:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import OperationalError
 
 from raftdjango.applier import OUTCOME_GRACE_MS
-from raftdjango.client import Outcome, channel_pb2
+from raftdjango.client import INTERRUPTED, Outcome, channel_pb2
 from raftdjango.client.absence import GRACE_S, Absence, never_answers, other_user
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.stream import ConnectionLost, Stream
@@ -68,7 +68,7 @@ class SocketClient:
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None
         self._lock = threading.RLock()
-        self._is_asking = False
+        self._is_asking = self._was_interrupted = False
         self._cluster_time_ms = 0
         self._cluster_time_at = 0.0
         self._level = 1
@@ -196,7 +196,7 @@ class SocketClient:
         """See `NodeClient.end_turn`."""
         request = channel_pb2.Request()
         request.end_turn.proposal_id = proposal_id
-        with suppress(ReplicationError):
+        with suppress(ReplicationError, OperationalError):
             self._ask_read(request, END_TURN_S)
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:
@@ -222,16 +222,18 @@ class SocketClient:
     def _request(self, request: channel_pb2.Request | None, timeout_s: float) -> channel_pb2.Answer:
         """One at a time: other threads wait, but a signal handler would wait for its own thread."""
         with self._lock:
-            if self._is_asking:
-                raise OperationalError(
-                    f"{NOTHING_WRITTEN}a signal handler used the database connection while that waited "
-                    "for the raftnode. Set a flag in the handler, and write after it has returned."
-                )
+            self._was_interrupted = self._is_asking
+            if self._was_interrupted:
+                raise OperationalError(INTERRUPTED)
             try:
                 self._is_asking = True
-                return self._ask_until(request, timeout_s)
+                answer = self._ask_until(request, timeout_s)
             finally:
                 self._is_asking = False
+            if self._was_interrupted and not answer.HasField("outcome"):
+                # After the handler's error Django would roll the open block back without a word.
+                raise OperationalError(INTERRUPTED)
+            return answer
 
     def _ask_until(
         self, request: channel_pb2.Request | None, timeout_s: float

@@ -338,6 +338,11 @@ class TestCommit(TransactionTestCase):
             with transaction.atomic():
                 create(100)
                 transaction.set_rollback(True)
+            raw(
+                "CREATE TRIGGER no BEFORE INSERT ON backend_booking BEGIN SELECT RAISE(IGNORE); END"
+            )
+            self.addCleanup(raw, "DROP TRIGGER no")
+            create(100, far_key())
         assert Booking.objects.count() == 9
 
     def test_an_oversized_transaction_is_refused_before_sending(self) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import pytest
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, OperationalError, connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
@@ -49,6 +49,20 @@ class TestWaiting(TransactionTestCase):
         assert Booking.objects.get().account == bob
         kinds = [type(operation) for operation in found[-1].operations]
         assert kinds == [Insert, Insert, Update]
+
+    def test_a_signal_handler_cannot_write_during_a_commit_but_can_close(self) -> None:
+        ada, send = create("ada"), connection.replication.send
+
+        def interrupted(*arguments, **options):
+            outcome = send(*arguments, **options)
+            with pytest.raises(OperationalError, match="signal handler"):
+                Account.objects.filter(pk=ada.pk).update(balance=7)
+            connection.close()
+            return outcome
+
+        with mock.patch.object(connection.replication, "send", interrupted), transaction.atomic():
+            create("bob")
+        assert names() == ["ada", "bob"]
 
     def test_the_limit_is_of_statements_and_not_of_rows(self) -> None:
         with mock.patch.object(waiting_writes, "STEPS_MAX", 5), transaction.atomic():

@@ -36,12 +36,13 @@ class Bulk:
             return None  # An object that is saved by itself may have changed since.
         if self._objs and batch[0] is self._objs[0]:
             objs, self._objs = self._objs, ()
-            made, size = [], 0
+            replication, table = compiler.connection.replication, compiler.query.get_meta().db_table
+            made, size, most = [], 0, replication.client.transaction_bytes_max
             for start in range(0, len(objs), len(batch)):
                 compiler.query.objs = objs[start : start + len(batch)]
                 made.append((objs[start], compiler.as_sql()))
                 size += compiler.bytes_to_commit()
-                if size > (most := compiler.connection.replication.client.transaction_bytes_max):
+                if size > most and not replication.has_triggers(table):  # These may ignore rows.
                     raise TransactionTooLarge(
                         f"The first {start + len(compiler.query.objs):,} of {len(objs):,} objects come to "
                         f"more than RAFTDJANGO['TRANSACTION_BYTES_MAX'], which is {most:,}. Nothing was "

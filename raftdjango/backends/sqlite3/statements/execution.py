@@ -45,6 +45,7 @@ from raftdjango.backends.sqlite3.transactions.local import GaveWay, LocalTransac
 from raftdjango.backends.sqlite3.transactions.script import Answer, Protection, Statement, Step
 from raftdjango.backends.sqlite3.transactions.turn import exclusive_turn
 from raftdjango.backends.sqlite3.transactions.write_lock import holds_up_others
+from raftdjango.client import INTERRUPTED
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -94,6 +95,7 @@ class Statements:
         self.writes = Writes(replication, transaction)
         self.waiting = Waiting(replication, transaction)
         self._reads_alone_until = 0.0
+        self._is_committing = False
         self.as_statements = 0
         """Above 0, rows travel as the statements that write them."""
 
@@ -101,6 +103,8 @@ class Statements:
         """Execute a statement."""
         as_statement = bool(self.as_statements)
         statement = Statement(cursor, sql, params, many=many, as_statement=as_statement)
+        if self._is_committing and statement.kind in _WRITES:
+            raise OperationalError(INTERRUPTED)
         self.transaction.check()
         self.replication.nested.settle(statement.kind)
         connection, recorder = self.transaction.connection, self.transaction.recorder
@@ -556,15 +560,20 @@ class Statements:
         """Commit the block; after that it is over, committed or not."""
         self.transaction.check()
         self.transaction.connection.settle = None
-        self.transaction.block.inserting = False
+        block = self.transaction.block
+        block.inserting = False
         try:
-            block = self.transaction.block
+            self._is_committing = True
             if block.waiting and holds_up_others(self.replication.wrapper.alias):
                 self.rerun()
             if self.transaction.state is State.WRITING or block.waiting:
                 self._commit(block)
         finally:
-            self.transaction.roll_back()
+            self._is_committing = False
+            if (
+                not self.transaction.is_forgotten
+            ):  # A signal handler may have closed the connection.
+                self.transaction.roll_back()
             self.replication.claims.give_back()
 
     def _commit(self, block: Block) -> None:

@@ -84,6 +84,7 @@ class LocalTransaction:
         """Of the reads, while a serializable block is open."""
         # The watchdog's thread rolls back; it must not do so in the middle of a statement.
         self.lock = connection.lock
+        self.is_forgotten = False
         self._taken_away = False
         self._locked_at = 0.0
         self.is_in_statement = False
@@ -142,6 +143,7 @@ class LocalTransaction:
 
     def forget(self) -> None:
         """The connection is about to be closed; SQLite rolls back by itself."""
+        self.is_forgotten = True
         self.write_lock.unwatch()
         self.state = State.IDLE
         self._taken_away = False

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from raftdjango.writeset import Claim, Claimed, Verdict
 
 INTERRUPTED = (
-    "Nothing was written: a signal handler used the database connection while that waited for the "
-    "raftnode. Set a flag in the handler, and write after it has returned."
+    "A signal handler used the database connection while that waited for the raftnode, so this call was "
+    "refused. Set a flag in the handler, and write after it has returned."
 )
 
 

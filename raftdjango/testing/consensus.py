@@ -114,7 +114,7 @@ class Consensus:
         self.connection = open_database(path)
         self.applier = Applier(self.connection, patience_s=30.0)
         self.applier.prepare()
-        self.reader = open_database(path, for_applier=False, timeout_s=30.0)
+        self.reader = open_database(path, for_applier=False)
         """Shows the newest commit; used under the lock of `leases`."""
         self._started = time.monotonic()
         self._time_ms = self.applier.state.time_ms

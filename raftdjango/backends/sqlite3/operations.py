@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 class Bulk:
     """The objects of a `bulk_create()`, and the SQL of its INSERTs.
 
-    All of it is made before the first INSERT takes the local write lock, which others wait for.  So too
-    many objects are refused before any is inserted.
+    All of it is made before the first INSERT takes the local write lock, which others wait for.  A call
+    that is too large for one entry is refused then, too.
     """
 
     def __init__(self, objs: Sequence[Any] = ()) -> None:

@@ -570,9 +570,8 @@ class Statements:
                 self._commit(block)
         finally:
             self._is_committing = False
-            if (
-                not self.transaction.is_forgotten
-            ):  # A signal handler may have closed the connection.
+            # A signal handler may have closed the connection.
+            if not self.transaction.is_forgotten:
                 self.transaction.roll_back()
             self.replication.claims.give_back()
 

@@ -156,7 +156,7 @@ class Waiting:
             last = block.waiting_keys[table.name] = value
         if plan.returning:
             names = tuple([table.columns[place] for place in table.key])
-            keys = [(row[table.key[0]],) for row in rows]
+            keys = [table.key_of(row) for row in rows]
             statement.cursor.answer_unexecuted(Unexecuted(len(rows), last, names), keys)
         else:
             statement.cursor.answer_unexecuted(Unexecuted(len(rows), last))

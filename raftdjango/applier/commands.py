@@ -1,9 +1,10 @@
-"""Commands other than write-sets: leases, the cluster's identity and level, the migration lock."""
+"""Commands other than write-sets: leases, pieces, the cluster's identity and level, the migration lock."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.applier import staging
 from raftdjango.applier.faults import Rejected
 from raftdjango.applier.keys import lease
 from raftdjango.applier.tables import LEVEL_ROW, LOCK, MEMBER, STATE
@@ -19,6 +20,8 @@ from raftdjango.writeset import (
     MemberRole,
     MigrationLock,
     RaiseLevel,
+    Stage,
+    Unstage,
     Verdict,
     VerdictKind,
     member_name,
@@ -33,30 +36,34 @@ if TYPE_CHECKING:
 MIGRATION_LOCK = "migration"
 FENCE = "fence"
 """Message of the conflict: part of stored verdicts, a word for programs."""
-_APPLIED = Verdict(VerdictKind.APPLIED)
 _FENCED_OFF = Verdict(VerdictKind.CONFLICT, message=FENCE)
 
 
 def run(cursor: sqlite3.Cursor, schema: Schema, body: Body, time_ms: int) -> Verdict:
     """Execute a command that is no write-set."""
-    if isinstance(body, KeyLease):
-        return lease(cursor, schema, body)
-    if isinstance(body, FormCluster):
-        return _form(cursor, body)
-    if isinstance(body, BindIncarnation):
-        return _bind(cursor, body)
-    if isinstance(body, MigrationLock):
-        return _lock(cursor, body, time_ms)
-    if isinstance(body, RaiseLevel):
-        return _raise_level(cursor, body)
-    if isinstance(body, ChangeMember):
-        return _change_member(cursor, body)
-    if isinstance(body, Barrier | HandOver | Compare):
-        return _APPLIED
-    raise TypeError(f"{type(body).__name__} is no command.")
+    match body:
+        case KeyLease():
+            return lease(cursor, schema, body)
+        case MigrationLock():
+            return _lock(cursor, body, time_ms)
+        case Stage():
+            staging.stage(cursor, body, time_ms)
+        case Unstage():
+            staging.unstage(cursor, body)
+        case FormCluster():
+            _form(cursor, body)
+        case BindIncarnation():
+            _bind(cursor, body)
+        case RaiseLevel():
+            _raise_level(cursor, body)
+        case ChangeMember():
+            _change_member(cursor, body)
+        case _ if not isinstance(body, Barrier | HandOver | Compare):
+            raise TypeError(f"{type(body).__name__} is no command.")
+    return Verdict(VerdictKind.APPLIED)
 
 
-def _form(cursor: sqlite3.Cursor, command: FormCluster) -> Verdict:
+def _form(cursor: sqlite3.Cursor, command: FormCluster) -> None:
     """The first one names the cluster; a later one, of a leader that did not know, does nothing."""
     changed = cursor.execute(
         f"UPDATE main.{STATE} SET cluster_id = ?, group_name = ? WHERE cluster_id IS NULL",
@@ -66,10 +73,9 @@ def _form(cursor: sqlite3.Cursor, command: FormCluster) -> Verdict:
         cursor.executemany(
             f"INSERT OR IGNORE INTO main.{MEMBER} (node_id, url) VALUES (?, ?)", command.nodes
         )
-    return _APPLIED
 
 
-def _raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> Verdict:
+def _raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
     cursor.execute(
         f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, x'', ?) ON CONFLICT (name)"
         " DO UPDATE SET until_ms = max(until_ms, excluded.until_ms)",
@@ -83,14 +89,13 @@ def _raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> Verdict:
         cursor.execute(
             f"ALTER TABLE main.{MEMBER} ADD COLUMN role INTEGER NOT NULL DEFAULT {voter}"
         )
-    return _APPLIED
 
 
-def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> Verdict:
+def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> None:
     """A member that is new takes the place of others of its name: the same machine without its disk."""
     if command.role is MemberRole.GONE:
         cursor.execute(f"DELETE FROM main.{MEMBER} WHERE node_id = ?", (command.node_id,))
-        return _APPLIED
+        return
     changed = cursor.execute(
         f"UPDATE main.{MEMBER} SET url = ifnull(nullif(?, ''), url),"
         " incarnation = ifnull(incarnation, nullif(?, x'')), role = ifnull(nullif(?, 0), role)"
@@ -114,10 +119,9 @@ def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> Verdict:
                 command.role or MemberRole.VOTER,
             ),
         )
-    return _APPLIED
 
 
-def _bind(cursor: sqlite3.Cursor, command: BindIncarnation) -> Verdict:
+def _bind(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
     cursor.execute(
         f"INSERT INTO main.{MEMBER} (node_id, url, incarnation) VALUES (?, '', ?) ON CONFLICT (node_id)"
         " DO UPDATE SET incarnation = excluded.incarnation WHERE incarnation IS NULL",
@@ -130,7 +134,6 @@ def _bind(cursor: sqlite3.Cursor, command: BindIncarnation) -> Verdict:
         raise Rejected(
             Verdict(VerdictKind.CONFLICT, table=MEMBER, key=(command.node_id,), message="bound")
         )
-    return _APPLIED
 
 
 def _lock(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> Verdict:

@@ -9,12 +9,13 @@ has its own transaction, since SQLite's foreign keys are switched for it.
 from __future__ import annotations
 
 import sqlite3
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import commands, reads, tables
+from raftdjango.applier import commands, reads, staging, tables
 from raftdjango.applier.changes import Changes
+from raftdjango.applier.database import start_checkpoint
 from raftdjango.applier.database_file import DatabaseFile
 from raftdjango.applier.entries import Applied
 from raftdjango.applier.faults import (
@@ -27,13 +28,13 @@ from raftdjango.applier.faults import (
     is_wrong_index,
 )
 from raftdjango.applier.foresight import foresee
-from raftdjango.applier.groups import groups, light_bounds, light_group
+from raftdjango.applier.groups import groups, has_staged_rows, light_bounds, light_group
 from raftdjango.applier.keys import after_statements, keys_followed
 from raftdjango.applier.lock import Lock
 from raftdjango.applier.operations import SCHEMA, Operations
 from raftdjango.applier.outcomes import PRUNE_EVERY, Outcomes
 from raftdjango.applier.references import deferred_actions
-from raftdjango.applier.restoring import FileMissing, completed, copy_into, settle_keys, tidy_up
+from raftdjango.applier.restoring import FileMissing, completed, copy_into, settle_keys
 from raftdjango.applier.schema import Schema
 from raftdjango.applier.statements import run_statement
 from raftdjango.applier.tables import AppliedState
@@ -56,7 +57,7 @@ from raftdjango.writeset.pinning import Pinning
 from raftdjango.writeset.virtual_tables import rebuild_indexes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
     from threading import Thread
 
@@ -172,7 +173,8 @@ class Applier:
                 if command is not None and isinstance(command.body, Restore):
                     done += self._restore(entry, command, command.body)
                 else:
-                    done += self._apply_group(group, foreign_keys=foreign_keys)
+                    with self._checkpoint_apart() if has_staged_rows(group) else nullcontext():
+                        done += self._apply_group(group, foreign_keys=foreign_keys)
                 if command is not None and isinstance(command.body, Compare):
                     self.on_compare(entry.index)
         except EnvironmentFault as fault:
@@ -222,6 +224,20 @@ class Applier:
             self._cursor.execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES if allowed else 0}")
             self._may_checkpoint = allowed
 
+    @contextmanager
+    def _checkpoint_apart(self, remove: Path | None = None) -> Iterator[None]:
+        """Around a large transaction: a thread makes its checkpoint, beside the next entries.
+
+        No other checkpoint may end between the COMMIT and that one.  The next COMMIT could then begin the
+        write-ahead log anew just as the thread starts, and SQLite before 3.51.3 would lose pages:
+        https://sqlite.org/wal.html#walresetbug
+        """
+        if self._checkpoint is not None:
+            self._checkpoint.join()
+        self._let_checkpoint(allowed=False)
+        yield
+        self._checkpoint = start_checkpoint(self._connection, remove)
+
     def _apply_group(self, group: Group, *, foreign_keys: bool | None) -> list[Applied]:
         self._switch_foreign_keys(on=bool(foreign_keys))
         self._lock.begin()
@@ -253,13 +269,14 @@ class Applier:
         path = self.find_file(body.digest)
         if path is None:
             raise FileMissing(entry.index)
-        with completed(self._connection, self._schema, path) as new:
+        with (
+            self._checkpoint_apart(remove=path),
+            completed(self._connection, self._schema, path) as new,
+        ):
             there = Applier(new)
             there.prepare()
             done = there._apply_group([(entry, command)], foreign_keys=None)
-            self._let_checkpoint(allowed=False)
             copy_into(self._connection, new, self._waiting, self._patience_s)
-        self._checkpoint = tidy_up(self._connection, path)
         self._operations.forget_keys()
         self._schema.forget()
         self._read_state()
@@ -373,6 +390,7 @@ class Applier:
                     self._outcomes.record(entry.index, entry.time_ms, command, verdict)
         if entry.index % PRUNE_EVERY == 0:
             self._outcomes.prune(entry.time_ms)
+            staging.prune(self._cursor, entry.time_ms)
         return Applied(entry.index, proposal_id, verdict, entry.time_ms)
 
     def _decide(self, entry: LogEntry, body: Body) -> Verdict:

@@ -29,6 +29,7 @@ from raftdjango.writeset import (
     BlindInsert,
     BlindUpdate,
     Insert,
+    InsertStaged,
     KeyLease,
     MalformedCommand,
     MigrationLock,
@@ -163,7 +164,7 @@ class _Ahead:
                 self._note(operation)
 
     def _note(self, operation: Operation) -> None:
-        if isinstance(operation, Statement):
+        if isinstance(operation, (Statement, InsertStaged)):
             raise _Unknown
         table = operation.table
         name = table.name.lower()

@@ -14,9 +14,12 @@ from raftdjango.writeset import (
     ChangeWhere,
     Compare,
     Delete,
+    InsertStaged,
     MalformedCommand,
     Restore,
+    Stage,
     Statement,
+    Unstage,
     Update,
     ValidatedRead,
     WriteSet,
@@ -69,6 +72,14 @@ def groups(entries: Sequence[LogEntry]) -> Iterator[tuple[Group, bool | None]]:
         yield group, None
 
 
+def has_staged_rows(group: Group) -> bool:
+    """Whether an entry inserts rows that have come in pieces."""
+    bodies = [command.body for _, command in group if command is not None]
+    return any(
+        isinstance(body, WriteSet) and InsertStaged in map(type, body.operations) for body in bodies
+    )
+
+
 def light_group(entries: Sequence[LogEntry], operations: Operations) -> Group | None:
     """The entries, if one COMMIT does and the work is bounded by rows; else None.
 
@@ -84,17 +95,17 @@ def light_group(entries: Sequence[LogEntry], operations: Operations) -> Group | 
                 return None
             light = group
         for entry, command in light:
-            if entry.index % PRUNE_EVERY == 0:
+            body = None if command is None else command.body
+            if entry.index % PRUNE_EVERY == 0 or isinstance(body, (Stage, Unstage)):
                 return None
-            if command is None or not isinstance(command.body, WriteSet):
+            if not isinstance(body, WriteSet):
                 continue
-            write_set = command.body
-            if not operations.knows_schema or _is_unbounded(write_set):
+            if not operations.knows_schema or _is_unbounded(body):
                 return None
-            rows += sum(map(_row_count, write_set.operations))
+            rows += sum(map(_row_count, body.operations))
             if rows > LIGHT_ROWS_MAX:
                 return None
-            if any(_is_more(each, operations) for each in write_set.operations):
+            if any(_is_more(each, operations) for each in body.operations):
                 return None
     except (EnvironmentFault, Rejected):
         return None  # As the full way will say.
@@ -129,7 +140,7 @@ def _is_more(operation: Operation, operations: Operations) -> bool:
     """Whether it may come to more than its own rows."""
     if isinstance(operation, (Statement, ValidatedRead)):
         return False
-    if isinstance(operation, ChangeWhere):
+    if isinstance(operation, (ChangeWhere, InsertStaged)):
         return True
     return operations.plan(operation.table).has_triggers or _removes_keys(operation, operations)
 

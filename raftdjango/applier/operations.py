@@ -8,6 +8,7 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING
 
+from raftdjango.applier import staging
 from raftdjango.applier.actions import check_restrictions, delete_with_actions, update_with_actions
 from raftdjango.applier.faults import Rejected, is_same_everywhere, is_too_long, message_of
 from raftdjango.applier.keys import check_unused, choose, highest_key, lease_used
@@ -21,6 +22,7 @@ from raftdjango.writeset import (
     ChangeWhere,
     Delete,
     Insert,
+    InsertStaged,
     Operation,
     Statement,
     Table,
@@ -49,7 +51,7 @@ ONE_BY_ONE = "one by one"
 
 PLANS_MAX = 4096
 
-_CAPTURED = (Insert, Update, Delete, ValidatedRead)
+_CAPTURED = (Insert, InsertStaged, Update, Delete, ValidatedRead)
 
 
 def conflict(table: Table, key: Row, message: str) -> Rejected:
@@ -89,6 +91,7 @@ class Operations:
         """Values may be shorter for now than they ever may: what is too long gets no verdict."""
         self._methods: dict[type, Callable[..., None]] = {
             Insert: self._inserts,
+            InsertStaged: self._insert_staged,
             BlindInsert: self._blind_inserts,
             Update: self._update,
             Delete: self._delete,
@@ -218,6 +221,16 @@ class Operations:
         if plan.outgoing:
             rows = [self._reread(plan, each.row) for each in operations]
             self.references.written(plan, rows)
+
+    def _insert_staged(self, operation: InsertStaged) -> None:
+        plan, piece = self.plan(operation.table), (operation.first, operation.count)
+        if staging.count(self._cursor, *piece) != operation.count:
+            raise conflict(plan.table, (), GONE)
+        sql = plan.insert_from(staging.select(len(plan.table.columns)))
+        places = tuple({place for link in plan.outgoing for place in link.positions})
+        rows = self._cursor.execute(sql + plan.returning(places), piece).fetchall()
+        self.changed.add(plan.table.name)
+        self.references.written(plan, [plan.spread(places, row) for row in set(rows)])
 
     def _update(self, operation: Update) -> None:
         plan = self.plan(operation.table)
@@ -390,7 +403,7 @@ class Operations:
             links = plan.incoming
         verb = f"UPDATE OR ABORT {plan.name}" if columns else f"DELETE FROM {plan.name}"
         places = sorted({place for link in links for place in link.positions})
-        returning = plan.returning(places) if places else ""
+        returning = plan.returning(places)
         found = self._cursor.execute(f"{verb} {operation.sql}{returning}", operation.parameters)
         rows = found.fetchall()
         self._counted(operation, len(rows) if places else found.rowcount)
@@ -450,7 +463,7 @@ def _may_raise_keys(operation: Operation) -> bool:
         return any(place in operation.table.key for place, _ in operation.changes)
     if isinstance(operation, BlindInsert):
         return not operation.without_key
-    return isinstance(operation, (Insert, Statement))
+    return isinstance(operation, (Insert, InsertStaged, Statement))
 
 
 def _is_alike(first: Operation, other: Operation) -> bool:

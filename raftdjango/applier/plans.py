@@ -112,8 +112,8 @@ class Plan:
         return tuple(row)
 
     def returning(self, places: Sequence[int]) -> str:
-        """The clause that has a change answer these columns of each row."""
-        return f" RETURNING {', '.join(self._read[place] for place in places)}"
+        """The clause that has a change answer these columns of each row, if any."""
+        return f" RETURNING {', '.join(self._read[place] for place in places)}" if places else ""
 
     @property
     def declared(self) -> TableSchema | None:
@@ -136,6 +136,11 @@ class Plan:
                 sql += f" RETURNING {', '.join(answers)}"
             _keep(self._inserts, (columns, returning), sql)
         return sql
+
+    def insert_from(self, select: str) -> str:
+        """INSERT of the whole rows that a query gives."""
+        names = ", ".join(map(quote, self.table.columns))
+        return f"INSERT OR ABORT INTO {self.name} ({names}) {select}"
 
     def update(self, columns: tuple[int, ...]) -> str:
         """UPDATE of these columns by key."""

@@ -11,15 +11,14 @@ file open share its write-ahead log, by name, with the new one.
 from __future__ import annotations
 
 import sqlite3
-import threading
 import time
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import open_database, remove_database
+from raftdjango.applier.database import open_database
 from raftdjango.applier.faults import EnvironmentFault, Locked
 from raftdjango.applier.keys import after_statements, lease_used
-from raftdjango.applier.tables import TABLES
+from raftdjango.applier.tables import TABLES, own_tables
 from raftdjango.writeset import user_tables
 
 if TYPE_CHECKING:
@@ -85,7 +84,7 @@ def _copy_own_tables(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
         TABLES,
     ).fetchall():
         new.execute(sql)
-    for name in TABLES:
+    for name in own_tables(live):
         rows = live.execute(f"SELECT * FROM main.{name}")
         places = ", ".join("?" * len(rows.description))
         new.executemany(f"INSERT INTO main.{name} VALUES ({places})", rows)
@@ -121,22 +120,3 @@ def copy_into(
             new.backup(live, progress=step, sleep=POLL_S)
     finally:
         live.execute("PRAGMA synchronous = NORMAL")
-
-
-def tidy_up(live: sqlite3.Connection, copied: Path) -> threading.Thread:
-    """Remove the file that was copied, and bring the copy from SQLite's write-ahead log into the database.
-
-    That takes as long as the copy did, so a thread does it beside the next entries.  Until it has ended SQLite may
-    make no checkpoint of its own.
-    """
-    ((_, _, path),) = (row for row in live.execute("PRAGMA database_list") if row[1] == "main")
-
-    def run() -> None:
-        remove_database(copied)
-        with suppress(sqlite3.Error), closing(sqlite3.connect(path)) as connection:
-            # Passive: a log that another connection began anew would look like a foreign write.
-            connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
-
-    thread = threading.Thread(target=run, name="raft-checkpoint", daemon=True)
-    thread.start()
-    return thread

@@ -26,7 +26,9 @@ LEVEL_ROW = "level"
 """Name of a row in there, with the cluster's level in `until_ms`; where there is none it is 1.  Not in a table
 of its own: workers of level 1 may still read a database that has just come to level 2."""
 CHANGES = "raftdjango_changes"
-TABLES = (STATE, OUTCOME, MEMBER, KEY, LOCK, CHANGES)
+STAGED = "raftdjango_staged"
+"""Absent until the first large insert."""
+TABLES = (STATE, OUTCOME, MEMBER, KEY, LOCK, CHANGES, STAGED)
 
 FORMAT = 2
 """Of these tables.  A change of it is an entry in the log, so that all nodes change together; 1 was
@@ -98,7 +100,17 @@ def _names(connection: sqlite3.Connection, where: str) -> Iterator[str]:
 
 def has_tables(connection: sqlite3.Connection) -> bool:
     """Has this database been prepared?"""
-    return STATE in _names(connection, f"type = 'table' AND name = '{STATE}'")
+    return has_table(connection, STATE)
+
+
+def has_table(connection: sqlite3.Connection, name: str) -> bool:
+    """Whether this table of the product's or of SQLite's exists."""
+    return name in _names(connection, f"type = 'table' AND name = '{name}'")
+
+
+def own_tables(connection: sqlite3.Connection) -> list[str]:
+    """Those of the product's tables that exist."""
+    return [name for name in TABLES if has_table(connection, name)]
 
 
 def strangers(connection: sqlite3.Connection) -> list[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.tables import KEY, TABLES, has_tables, quote
+from raftdjango.applier.tables import KEY, TABLES, has_table, has_tables, quote
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], st
 
 def _raise_sequences(connection: sqlite3.Connection) -> None:
     """No key that was set aside is given again: code may know it, or a page show it."""
-    if not _has(connection, "sqlite_sequence"):
+    if not has_table(connection, "sqlite_sequence"):
         return
     for name, following in connection.execute(
         f"SELECT table_name, next_key FROM main.{KEY} JOIN main.sqlite_master"
@@ -54,11 +54,6 @@ def _raise_sequences(connection: sqlite3.Connection) -> None:
             connection.execute(
                 "INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, following - 1)
             )
-
-
-def _has(connection: sqlite3.Connection, table: str) -> bool:
-    found = connection.execute("SELECT 1 FROM main.sqlite_master WHERE name = ?", (table,))
-    return bool(found.fetchall())
 
 
 def damage(connection: sqlite3.Connection) -> str:

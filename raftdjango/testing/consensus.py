@@ -49,6 +49,7 @@ from raftdjango.writeset import (
     WriteSet,
     decode_command,
     encode_command,
+    entry_pb2,
 )
 from raftdjango.writeset.claims import place_of, written
 
@@ -328,6 +329,10 @@ class InProcessClient:
         """Apply at once."""
         captured_at, self._captured_at = self._captured_at, None
         consensus = self.consensus
+        if entry_pb2.Command.FromString(command).HasField("stage"):
+            # The transaction goes on, with its keys and its digest.
+            self._captured_at = None if captured_at is None else captured_at + 1
+            return consensus.propose(command, None)
         comes_again = False
         try:
             with consensus.in_turn(proposal_id):

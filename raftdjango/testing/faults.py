@@ -26,6 +26,7 @@ from raftdjango.writeset import (
     ChangeWhere,
     Command,
     Insert,
+    InsertStaged,
     Statement,
     Verdict,
     VerdictKind,
@@ -247,7 +248,7 @@ def _first_row(write_set: WriteSet) -> tuple[str, Row, tuple[str, ...]]:
             key = table.key_of(operation.row)
         elif isinstance(operation, BlindUpdate | BlindDelete):
             key = operation.keys[0]
-        elif not isinstance(operation, BlindInsert | ChangeWhere):
+        elif not isinstance(operation, BlindInsert | ChangeWhere | InsertStaged):
             key = operation.key
         return table.name, key, tuple(table.columns[position] for position in table.key)
     return "", (), ()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftdjango.writeset.parts import Row
 
 OTHER_BYTES_MAX = 4096
-"""Longest command that is no write-set."""
+"""Longer commands are write-sets, or pieces of one."""
 COMPARED_MAX = 500
 """Operations of one command that the leader compares one by one, some microseconds each.  If a command has
 more, and writes to a table with claimed rows, it counts as writing all rows."""

@@ -17,6 +17,8 @@ from raftdjango.writeset import operations, reads
 from raftdjango.writeset.errors import MalformedCommand
 from raftdjango.writeset.parts import (
     LEVEL,
+    STAGED_BYTES_MAX,
+    STAGED_COLUMNS_MAX,
     WHERE_LEVEL,
     Barrier,
     BindIncarnation,
@@ -32,12 +34,14 @@ from raftdjango.writeset.parts import (
     Operation,
     RaiseLevel,
     Restore,
+    Stage,
     Table,
+    Unstage,
     Verdict,
     VerdictKind,
     WriteSet,
 )
-from raftdjango.writeset.rows import INTEGER_MAX, pack_row, unpack_row
+from raftdjango.writeset.rows import INTEGER_MAX, pack_row, pack_rows, unpack_row, unpack_rows
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
@@ -147,6 +151,10 @@ def _encode_other(body: Body, message: pb.Command) -> None:
     if isinstance(body, KeyLease):
         message.key_lease.table = body.table
         message.key_lease.count = body.count
+    elif isinstance(body, Stage):
+        message.stage.first, message.stage.rows = body.first, pack_rows(body.rows)
+    elif isinstance(body, Unstage):
+        message.unstage.first, message.unstage.count = body.first, body.count
     elif isinstance(body, Barrier):
         message.barrier.SetInParent()
     elif isinstance(body, FormCluster):
@@ -193,6 +201,11 @@ def _decode_other(kind: str | None, message: pb.Command) -> Body:
         if not (lease.table and 0 < lease.count <= INTEGER_MAX):
             raise MalformedCommand("A key lease names no table or no keys.")
         return KeyLease(lease.table, lease.count)
+    if kind == "stage":
+        return _decode_stage(message.stage.first, message.stage.rows)
+    if kind == "unstage":
+        operations.check_staged(message.unstage.first, message.unstage.count)
+        return Unstage(message.unstage.first, message.unstage.count)
     if kind in _EMPTY:
         return _EMPTY[kind]()
     if kind == "migration_lock":
@@ -201,6 +214,16 @@ def _decode_other(kind: str | None, message: pb.Command) -> Body:
             raise MalformedCommand("A migration lock lasts beyond the end of time.")
         return MigrationLock(lock.holder, lock.until_ms, lock.release, lock.renew)
     return _decode_of_cluster(kind, message)
+
+
+def _decode_stage(first: int, data: bytes) -> Stage:
+    if len(data) > STAGED_BYTES_MAX:
+        raise MalformedCommand(f"A piece has {len(data)} bytes.")
+    rows = unpack_rows(data, STAGED_COLUMNS_MAX)
+    operations.check_staged(first, len(rows))
+    if len(set(map(len, rows))) > 1 or not rows[0]:
+        raise MalformedCommand("The rows of a piece differ in length, or are empty.")
+    return Stage(first, rows)
 
 
 def _decode_of_cluster(kind: str | None, message: pb.Command) -> Body:
@@ -285,7 +308,7 @@ def _decode_write_set(message: pb.WriteSet) -> WriteSet:
     tables = [_table(table.SerializeToString()) for table in message.tables]
     parts: list[Operation] = []
     for part in message.operations:
-        if part.rows:
+        if part.rows and part.kind != operations.INSERT_STAGED:
             parts += operations.decode_rows(part, tables)
         else:
             parts.append(operations.decode(part, tables))

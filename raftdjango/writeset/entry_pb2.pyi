@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Command(_message.Message):
-    __slots__ = ("proposal_id", "expires_at_ms", "write_set", "key_lease", "barrier", "form_cluster", "bind_incarnation", "migration_lock", "raise_level", "change_member", "hand_over", "restore", "compare")
+    __slots__ = ("proposal_id", "expires_at_ms", "write_set", "key_lease", "barrier", "form_cluster", "bind_incarnation", "migration_lock", "raise_level", "change_member", "hand_over", "restore", "compare", "stage", "unstage")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
     WRITE_SET_FIELD_NUMBER: _ClassVar[int]
@@ -22,6 +22,8 @@ class Command(_message.Message):
     HAND_OVER_FIELD_NUMBER: _ClassVar[int]
     RESTORE_FIELD_NUMBER: _ClassVar[int]
     COMPARE_FIELD_NUMBER: _ClassVar[int]
+    STAGE_FIELD_NUMBER: _ClassVar[int]
+    UNSTAGE_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     expires_at_ms: int
     write_set: WriteSet
@@ -35,7 +37,9 @@ class Command(_message.Message):
     hand_over: HandOver
     restore: Restore
     compare: Compare
-    def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_level: _Optional[_Union[RaiseLevel, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ...) -> None: ...
+    stage: Stage
+    unstage: Unstage
+    def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_level: _Optional[_Union[RaiseLevel, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ..., stage: _Optional[_Union[Stage, _Mapping]] = ..., unstage: _Optional[_Union[Unstage, _Mapping]] = ...) -> None: ...
 
 class WriteSet(_message.Message):
     __slots__ = ("schema_version", "foreign_keys_off", "tables", "operations", "expected_digest", "reads", "fence")
@@ -92,7 +96,7 @@ class Table(_message.Message):
     def __init__(self, name: _Optional[str] = ..., columns: _Optional[_Iterable[str]] = ..., key: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Operation(_message.Message):
-    __slots__ = ("kind", "table", "key", "before", "columns", "new", "returning", "sql", "parameters", "pins", "expected_rows", "returning_names", "without_key", "rows")
+    __slots__ = ("kind", "table", "key", "before", "columns", "new", "returning", "sql", "parameters", "pins", "expected_rows", "returning_names", "without_key", "rows", "first")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[Operation.Kind]
@@ -105,6 +109,7 @@ class Operation(_message.Message):
         BLIND_UPDATE: _ClassVar[Operation.Kind]
         BLIND_DELETE: _ClassVar[Operation.Kind]
         CHANGE_WHERE: _ClassVar[Operation.Kind]
+        INSERT_STAGED: _ClassVar[Operation.Kind]
     UNSPECIFIED: Operation.Kind
     INSERT: Operation.Kind
     UPDATE: Operation.Kind
@@ -115,6 +120,7 @@ class Operation(_message.Message):
     BLIND_UPDATE: Operation.Kind
     BLIND_DELETE: Operation.Kind
     CHANGE_WHERE: Operation.Kind
+    INSERT_STAGED: Operation.Kind
     KIND_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +135,7 @@ class Operation(_message.Message):
     RETURNING_NAMES_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_KEY_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
     kind: Operation.Kind
     table: int
     key: bytes
@@ -143,7 +150,8 @@ class Operation(_message.Message):
     returning_names: _containers.RepeatedScalarFieldContainer[str]
     without_key: bool
     rows: int
-    def __init__(self, kind: _Optional[_Union[Operation.Kind, str]] = ..., table: _Optional[int] = ..., key: _Optional[bytes] = ..., before: _Optional[bytes] = ..., columns: _Optional[_Iterable[int]] = ..., new: _Optional[bytes] = ..., returning: _Optional[_Iterable[int]] = ..., sql: _Optional[str] = ..., parameters: _Optional[bytes] = ..., pins: _Optional[_Union[Pins, _Mapping]] = ..., expected_rows: _Optional[int] = ..., returning_names: _Optional[_Iterable[str]] = ..., without_key: bool = ..., rows: _Optional[int] = ...) -> None: ...
+    first: int
+    def __init__(self, kind: _Optional[_Union[Operation.Kind, str]] = ..., table: _Optional[int] = ..., key: _Optional[bytes] = ..., before: _Optional[bytes] = ..., columns: _Optional[_Iterable[int]] = ..., new: _Optional[bytes] = ..., returning: _Optional[_Iterable[int]] = ..., sql: _Optional[str] = ..., parameters: _Optional[bytes] = ..., pins: _Optional[_Union[Pins, _Mapping]] = ..., expected_rows: _Optional[int] = ..., returning_names: _Optional[_Iterable[str]] = ..., without_key: bool = ..., rows: _Optional[int] = ..., first: _Optional[int] = ...) -> None: ...
 
 class Pins(_message.Message):
     __slots__ = ("random_seed", "now")
@@ -152,6 +160,22 @@ class Pins(_message.Message):
     random_seed: bytes
     now: str
     def __init__(self, random_seed: _Optional[bytes] = ..., now: _Optional[str] = ...) -> None: ...
+
+class Stage(_message.Message):
+    __slots__ = ("first", "rows")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    rows: bytes
+    def __init__(self, first: _Optional[int] = ..., rows: _Optional[bytes] = ...) -> None: ...
+
+class Unstage(_message.Message):
+    __slots__ = ("first", "count")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    count: int
+    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class KeyLease(_message.Message):
     __slots__ = ("table", "count")

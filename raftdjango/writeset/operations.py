@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.writeset import entry_pb2 as pb
 from raftdjango.writeset.errors import MalformedCommand
 from raftdjango.writeset.parts import (
+    STAGED_COLUMNS_MAX,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
     ChangeWhere,
     Delete,
     Insert,
+    InsertStaged,
     Operation,
     Pins,
     Statement,
@@ -47,6 +49,7 @@ BLIND_INSERT = pb.Operation.BLIND_INSERT
 BLIND_UPDATE = pb.Operation.BLIND_UPDATE
 BLIND_DELETE = pb.Operation.BLIND_DELETE
 CHANGE_WHERE = pb.Operation.CHANGE_WHERE
+INSERT_STAGED = pb.Operation.INSERT_STAGED
 ROWS_MIN = 500
 """So many rows changed alike, in a row, are encoded together: that takes a third of the time."""
 NOW_LENGTH = len("2026-01-01 00:00:00.000")
@@ -216,6 +219,10 @@ def _encode_change_where(operation: ChangeWhere, message: pb.Operation) -> None:
         message.expected_rows = operation.expected_rows
 
 
+def _encode_insert_staged(operation: InsertStaged, message: pb.Operation) -> None:
+    message.kind, message.first, message.rows = INSERT_STAGED, operation.first, operation.count
+
+
 _ROWS: dict[type, pb.Operation.Kind] = {Insert: INSERT, Update: UPDATE, Delete: DELETE}
 _ENCODERS: dict[type, Callable[..., None]] = {
     Insert: _encode_insert,
@@ -227,6 +234,7 @@ _ENCODERS: dict[type, Callable[..., None]] = {
     BlindUpdate: _encode_blind_update,
     BlindDelete: _encode_blind_delete,
     ChangeWhere: _encode_change_where,
+    InsertStaged: _encode_insert_staged,
 }
 
 
@@ -337,6 +345,19 @@ def _decode_change_where(message: pb.Operation, table: Table) -> ChangeWhere:
     return ChangeWhere(table, columns, message.sql, parameters, _expected(message))
 
 
+def _decode_insert_staged(message: pb.Operation, table: Table) -> InsertStaged:
+    if len(table.columns) > STAGED_COLUMNS_MAX:
+        raise MalformedCommand(f"Rows of {table.name!r} have too many values to be staged.")
+    check_staged(message.first, message.rows)
+    return InsertStaged(table, message.first, message.rows)
+
+
+def check_staged(first: int, count: int) -> None:
+    """Raise `MalformedCommand` unless staged rows can have these numbers."""
+    if not first < first + count <= INTEGER_MAX:
+        raise MalformedCommand("A piece has no rows, or their numbers do not fit into 64 bits.")
+
+
 _DECODERS: dict[int, Callable[[pb.Operation, Table], Operation]] = {
     UPDATE: _decode_update,
     DELETE: _decode_delete,
@@ -345,4 +366,5 @@ _DECODERS: dict[int, Callable[[pb.Operation, Table], Operation]] = {
     BLIND_UPDATE: _decode_blind_update,
     BLIND_DELETE: _decode_blind_delete,
     CHANGE_WHERE: _decode_change_where,
+    INSERT_STAGED: _decode_insert_staged,
 }

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-LEVEL = 5
+LEVEL = 6
 """The highest that this release knows; docs/internals/formats.md has what came with which."""
 MEMBERS_LEVEL = 3
 """From it on members can change: `ChangeMember`, `HandOver`, and the column `role` of the table of members."""
@@ -19,6 +19,12 @@ RESTORE_LEVEL = 4
 
 WHERE_LEVEL = 5
 """From it on an UPDATE or DELETE may travel with its condition: `ChangeWhere`; and many rows as one part."""
+
+STAGED_LEVEL = 6
+"""From it on large inserts may travel in pieces: `Stage`, `InsertStaged`, `Unstage`."""
+STAGED_COLUMNS_MAX = 64
+STAGED_BYTES_MAX = 512 * 1024 * 1024
+"""Of a piece: SQLite must be able to store each of its rows."""
 
 Value = None | int | float | str | bytes
 Row = tuple[Value, ...]
@@ -145,6 +151,15 @@ class ChangeWhere:
     expected_rows: int | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class InsertStaged:
+    """Rows that were inserted, and that a `Stage` has brought before."""
+
+    table: Table
+    first: int
+    count: int
+
+
 Operation = (
     Insert
     | Update
@@ -155,6 +170,7 @@ Operation = (
     | BlindUpdate
     | BlindDelete
     | ChangeWhere
+    | InsertStaged
 )
 
 
@@ -201,6 +217,22 @@ class WriteSet:
     """None: the transaction is not serializable; rows that it changed are checked all the same."""
     fence: bytes = b""
     """Void unless this is the holder of the migration lock at the entry's place in the log."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """A piece of a large insert: keep these rows, numbered from `first`, for a later write-set."""
+
+    first: int
+    rows: tuple[Row, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Unstage:
+    """Delete staged rows."""
+
+    first: int
+    count: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,6 +350,8 @@ class Compare:
 
 Body = (
     WriteSet
+    | Stage
+    | Unstage
     | KeyLease
     | Barrier
     | FormCluster

@@ -30,13 +30,13 @@ committed = pytest.mark.django_db(transaction=True)
 def proposed(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     """Kinds of operations of each write-set proposed."""
     seen: list[list[str]] = []
-    original = commit.propose_body
+    original = commit._send
 
-    def propose_body(replication: Any, body: Any) -> Any:
+    def send(replication: Any, body: Any, *encoded: bytes) -> Any:
         seen.append([type(operation).__name__ for operation in body.operations])
-        return original(replication, body)
+        return original(replication, body, *encoded)
 
-    monkeypatch.setattr(commit, "propose_body", propose_body)
+    monkeypatch.setattr(commit, "_send", send)
     return seen
 
 

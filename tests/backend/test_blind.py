@@ -121,13 +121,13 @@ def test_storage_classes_are_what_the_driver_binds(values: list[Any]) -> None:
 def test_a_number_given_as_text_travels_as_a_number(monkeypatch: pytest.MonkeyPatch) -> None:
     # SQLite 3.40 makes 0.25888100000000003 of "0.258881", and newer versions 0.258881.
     sent: list[Any] = []
-    original = commit.propose_body
+    original = commit._send
 
-    def propose_body(replication: Any, body: Any) -> Any:
+    def send(replication: Any, body: Any, *encoded: bytes) -> Any:
         sent.extend(body.operations)
-        return original(replication, body)
+        return original(replication, body, *encoded)
 
-    monkeypatch.setattr(commit, "propose_body", propose_body)
+    monkeypatch.setattr(commit, "_send", send)
     one = Everything.objects.create(char="0.25888", amount=Decimal("0.25888"))
     Everything.objects.filter(pk=one.pk).update(amount=Decimal("1.25888"), char="2.5")
     inserted, updated = sent

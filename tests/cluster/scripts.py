@@ -6,6 +6,7 @@ import threading
 import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from django.contrib.auth.models import User
 from django.contrib.sessions.backends.db import SessionStore
@@ -249,11 +250,29 @@ def bulk(prefix: str, rows: int, size: int) -> None:
     )
 
 
+@mock.patch("raftdjango.backends.sqlite3.transactions.pieces.PIECES_MIN", 10**9)
 @atomic_retry
 def large_block(name: str, notes: int, size: int) -> None:
     """One entry of a little more than `notes * size` bytes."""
     account = Account.objects.create(name=name)
     Note.objects.bulk_create(Note(account=account, text="x" * size) for _ in range(notes))
+
+
+def in_pieces(name: str, notes: int, size: int, pause: str) -> None:
+    """After its second piece it makes the file `pause`, and waits until that is removed."""
+    from raftdjango.backends.sqlite3.transactions import pieces
+
+    account, stage = Account.objects.create(name=name), pieces.stage
+
+    def with_pause(client, staged) -> None:
+        stage(client, staged[:2])
+        Path(pause).touch()
+        while Path(pause).exists():
+            time.sleep(0.01)
+        stage(client, staged[2:])
+
+    with mock.patch.object(pieces, "stage", with_pause):
+        Note.objects.bulk_create(Note(account=account, text="x" * size) for _ in range(notes))
 
 
 def large_blocks(names: list[str], notes: int, size: int) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from itertools import count
 from pathlib import Path
 
 from raftcore.storage.wal import SEGMENT_BYTES
+from raftdjango.writeset import LEVEL
 from tests.cluster.harness import PATIENCE_S, Cluster, wait_until
 
 MIB = 1024 * 1024
@@ -39,6 +42,32 @@ def test_the_largest_entry_holds_no_writer_up(bare_cluster: Cluster, tmp_path: P
     assert after["log_bytes"] - before["log_bytes"] < 64 * MIB
     assert after["log_disk_bytes"] > after["log_bytes"]
     cluster.assert_quiet_logs()
+
+
+def test_pieces_outlive_the_death_of_all_nodes(bare_cluster: Cluster, tmp_path: Path) -> None:
+    def notes_and_staged() -> tuple[int, int]:
+        cluster.assert_equal()
+        with closing(sqlite3.connect(cluster.database("n2"))) as raw:
+            return raw.execute(
+                "SELECT count(*), (SELECT count(*) FROM raftdjango_staged) FROM project_note"
+            ).fetchone()
+
+    cluster, pause = bare_cluster, tmp_path / "pause"
+    cluster.start()
+    cluster.leader()
+    wait_until(lambda: (cluster.status("n1") or {}).get("level") == LEVEL, "the newest level")
+    large = cluster.worker("n1")
+    large.call("migrate")
+    large.begin("in_pieces", "large", 60, 100_000, str(pause))
+    wait_until(pause.exists, "two pieces")
+    cluster.worker("n1").call("hooks")  # Others write meanwhile.
+    assert notes_and_staged() == (0, 20)
+    cluster.kill("n1", "n2", "n3")
+    cluster.start()
+    cluster.leader()
+    pause.unlink()
+    large.result()
+    assert notes_and_staged()[0] == 60
 
 
 def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.applier import open_database, tables_digest, user_tables
-from raftdjango.applier.tables import TABLES
+from raftdjango.applier.tables import own_tables
 from raftdjango.node.copies.doubt import COPIES_MAX, Doubt, read_doubt, write_doubt
 from raftdjango.node.copies.lines import Line, Lines
 from raftdjango.node.peers.peer_pb2 import CopyPart
@@ -309,7 +309,7 @@ def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Dig
         "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
     ).fetchall()
     digests = {SCHEMA: hashlib.sha256(repr(declared).encode()).hexdigest()}
-    for name in [*user_tables(connection), *TABLES]:
+    for name in [*user_tables(connection), *own_tables(connection)]:
         digests[name] = tables_digest(connection, [name], pause).hex()
     return digests
 

@@ -15,13 +15,12 @@ from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.writeset import (
     BlindDelete,
-    BlindInsert,
     BlindUpdate,
-    ChangeWhere,
     Claim,
     Claimed,
-    Insert,
-    Statement,
+    Delete,
+    Update,
+    ValidatedRead,
     Wanted,
 )
 
@@ -123,7 +122,7 @@ def of_write_set(write_set: WriteSet) -> Sequence[Claim]:
     claims = [
         Claim(operation.table.name, (), key)
         for operation in write_set.operations
-        if not isinstance(operation, (Insert, BlindInsert, Statement, ChangeWhere))
+        if isinstance(operation, (Update, Delete, ValidatedRead, BlindUpdate, BlindDelete))
         for key in (
             operation.keys
             if isinstance(operation, (BlindUpdate, BlindDelete))

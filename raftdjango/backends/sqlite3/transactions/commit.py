@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from django.db import IntegrityError, OperationalError
 
 from raftdjango.backends.sqlite3.capture import journal
+from raftdjango.backends.sqlite3.transactions import pieces
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.consistency.recording import note_commit, proposing
@@ -76,10 +77,19 @@ def propose(replication: Replication, unit: Unit) -> TransactionConflict | None:
 
     Answers what beat it, if it may win when it is run again; raises what else became of it.
     """
-    outcome = propose_body(replication, unit.write_set)
+    proposal_id, command = _encode(replication, unit.write_set)
+    staged, write_set = pieces.split(replication, unit.write_set, len(command))
+    if staged:
+        pieces.stage(replication.client, staged)
+        proposal_id, command = _encode(replication, write_set)
+    outcome = _send(replication, write_set, proposal_id, command)
+    if staged:
+        pieces.unstage(replication.client, staged)
     block = replication.transaction.block
     try:
-        raise_verdict(outcome, nothing_between=outcome.log_index == unit.applied_index + 1)
+        raise_verdict(
+            outcome, nothing_between=outcome.log_index == unit.applied_index + len(staged) + 1
+        )
     except TransactionConflict as conflict:
         # Keys that the block's code knows are taken now, or a test wants it to lose.
         if block.alone is None and (block.keys_chosen or outcome.final):
@@ -123,6 +133,11 @@ def propose_blind(
 
 def propose_body(replication: Replication, body: Body) -> Outcome:
     """Propose any command under a new id."""
+    return _send(replication, body, *_encode(replication, body))
+
+
+def _encode(replication: Replication, body: Body) -> tuple[bytes, bytes]:
+    """Proposal id and command."""
     client = replication.client
     timeout_s = get_settings().commit_timeout_s
     proposal_id = proposal_ids.next()
@@ -139,6 +154,10 @@ def propose_body(replication: Replication, body: Body) -> Outcome:
             f"RAFTDJANGO['TRANSACTION_BYTES_MAX'] is {client.transaction_bytes_max:,}. "
             "Nothing was written. Split it into several."
         )
+    return proposal_id, command
+
+
+def _send(replication: Replication, body: Body, proposal_id: bytes, command: bytes) -> Outcome:
     # The proposal ends turn and claims; what fails before here leaves that to those that took them.
     if proposal_id == replication.turn:
         replication.turn = None
@@ -147,7 +166,7 @@ def propose_body(replication: Replication, body: Body) -> Outcome:
         replication.claims.use()
     asked_at = time.monotonic()
     with proposing(proposal_id):
-        outcome = replication.send(proposal_id, command, timeout_s=timeout_s)
+        outcome = replication.send(proposal_id, command, timeout_s=get_settings().commit_timeout_s)
         if outcome.verdict.kind is VerdictKind.APPLIED:
             note_commit()
     if isinstance(body, WriteSet):

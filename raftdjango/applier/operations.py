@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import staging
 from raftdjango.applier.actions import check_restrictions, delete_with_actions, update_with_actions
+from raftdjango.applier.database import insert_together
 from raftdjango.applier.faults import Rejected, is_same_everywhere, is_too_long, message_of
 from raftdjango.applier.keys import check_unused, choose, highest_key, lease_used
 from raftdjango.applier.plans import Plan
@@ -216,11 +217,15 @@ class Operations:
 
     def _inserts(self, operations: Sequence[Insert]) -> None:
         plan = self.plan(operations[0].table)
-        self._execute_many(plan.insert_whole, [each.row for each in operations])
+        rows = [each.row for each in operations]
+        if self._statements or plan.has_triggers:
+            # SQLite's own foreign keys, and triggers, could tell where a statement ends.
+            self._execute_many(plan.insert_whole, rows)
+        else:
+            insert_together(self._cursor.connection, plan.insert_whole, rows)
         self.changed.add(plan.table.name)
         if plan.outgoing:
-            rows = [self._reread(plan, each.row) for each in operations]
-            self.references.written(plan, rows)
+            self.references.written(plan, [self._reread(plan, row) for row in rows])
 
     def _insert_staged(self, operation: InsertStaged) -> None:
         plan, piece = self.plan(operation.table), (operation.first, operation.count)

@@ -67,7 +67,9 @@ def storage_row(values: Sequence[Any]) -> Row:
     return tuple(
         [
             value
-            if type(value) in _EXACT or (type(value) is int and INTEGER_MIN <= value <= INTEGER_MAX)
+            if type(value) in _EXACT
+            or (type(value) is int and INTEGER_MIN <= value <= INTEGER_MAX)
+            or (type(value) is float and value == value)
             else _storage(value)
             for value in values
         ]

@@ -20,7 +20,7 @@ from benchmarks.workloads import LARGE
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.large", description=__doc__)
-    names = [system.name for system in SYSTEMS if system is not Floor]
+    names = [system.name for system in SYSTEMS if not issubclass(system, Floor)]
     parser.add_argument("--systems", nargs="+", choices=names, default=names)
     parser.add_argument("--workloads", nargs="+", choices=list(LARGE), default=list(LARGE))
     parser.add_argument("--seconds", type=float, default=10.0, help="of each measurement")

@@ -203,6 +203,7 @@ class Floor(System):
     """Three bare loops: see `benchmarks.floor`."""
 
     name = "floor"
+    module = "benchmarks.floor.node"
 
     def start(self) -> None:
         ports = [str(port) for port in free_ports(2)]
@@ -210,17 +211,36 @@ class Floor(System):
             tables = StockSQLite(self.folder / name)
             tables.start()
             process = self.processes[name] = subprocess.Popen(
-                [sys.executable, "-m", "benchmarks.floor.node", str(tables.folder), *arguments],
+                [sys.executable, "-m", self.module, str(tables.folder), *arguments],
                 cwd=ROOT,
                 stdout=subprocess.PIPE,
                 text=True,
             )
             assert process.stdout is not None
             process.stdout.readline()
-        self._socket = tables.folder / "socket"
+        self._socket = tables.folder / "node.sock"
 
     def database(self, node: int) -> dict[str, Any]:
         return {"ENGINE": "benchmarks.floor", "NAME": ":memory:", "HOST": str(self._socket)}
+
+
+class NoRaft(Floor):
+    """The same with the product's backend and applier: see `benchmarks.floor.applying`."""
+
+    name = "no-raft"
+    module = "benchmarks.floor.applying"
+
+    def start(self) -> None:
+        super().start()
+        (self.folder / "default").symlink_to(self._socket.parent)
+
+    def database(self, node: int) -> dict[str, Any]:
+        path = self._socket.with_name("db.sqlite3")
+        return {"ENGINE": "raftdjango.backends.sqlite3", "NAME": str(path)}
+
+    def environment(self, node: int) -> dict[str, str]:
+        setting = {"DATA_DIR": str(self.folder)}
+        return super().environment(node) | {"BENCH_RAFTDJANGO": json.dumps(setting)}
 
 
 class RaftDjango(System):
@@ -296,4 +316,4 @@ class RaftDjango(System):
         return {"commit_index": status["commit_index"], "log_syncs": status.get("log_syncs", 0)}
 
 
-SYSTEMS: tuple[type[System], ...] = (StockSQLite, PostgreSQL, Floor, RaftDjango)
+SYSTEMS: tuple[type[System], ...] = (StockSQLite, PostgreSQL, Floor, NoRaft, RaftDjango)

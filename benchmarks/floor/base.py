@@ -8,6 +8,8 @@ from typing import Any
 import msgpack
 from django.db.backends.sqlite3 import base
 
+from benchmarks.floor.node import frame
+
 
 class Cursor:
     """Collects statements, and answers each with one row, whose key is 1."""
@@ -51,6 +53,6 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _commit(self) -> None:
         entry = msgpack.packb(self.statements, default=str)
         self.statements.clear()
-        self._leader.sendall(msgpack.packb(entry))
+        self._leader.sendall(frame(entry))
         if not self._leader.recv(1):
             raise ConnectionError("The leader has ended.")

@@ -19,10 +19,11 @@ import msgpack
 GATHER_S = 0.02
 LOG_BYTES = 16 * 1024 * 1024
 PAGE_BYTES = 4096
+HEADER_BYTES = 4
 READ_BYTES = 64 * 1024
 
 
-class Disk:
+class Node:
     """A log that overwrites itself, and a database."""
 
     def __init__(self, folder: Path) -> None:
@@ -34,6 +35,10 @@ class Disk:
         self._database = sqlite3.connect(folder / "db.sqlite3")
         self._database.execute("PRAGMA synchronous = NORMAL")
 
+    def take(self, writer: socket.socket, data: bytes) -> bytes | None:
+        """The entry that a writer's request proposes, if any."""
+        return data
+
     def append(self, entries: list[bytes]) -> None:
         self._offset += os.pwrite(self._log, b"".join(entries), self._offset % LOG_BYTES)
         os.fdatasync(self._log)
@@ -44,8 +49,24 @@ class Disk:
                 for sql, params in msgpack.unpackb(entry):
                     self._database.execute(sql, params).fetchall()
 
+    def answer(self, position: int) -> bytes:
+        """To that one of the entries applied last."""
+        return b"."
 
-def follow(disk: Disk, port: int) -> None:
+
+def frame(data: bytes) -> bytes:
+    return len(data).to_bytes(HEADER_BYTES) + data
+
+
+def read_frame(writer: socket.socket) -> bytes:
+    """Empty at the end."""
+    data = writer.recv(READ_BYTES)
+    if missing := HEADER_BYTES + int.from_bytes(data[:HEADER_BYTES]) - len(data):
+        data += writer.recv(missing, socket.MSG_WAITALL)
+    return data[HEADER_BYTES:]
+
+
+def follow(node: Node, port: int) -> None:
     with socket.create_server(("127.0.0.1", port)) as server:
         print("ready", flush=True)
         leader, _ = server.accept()
@@ -54,33 +75,37 @@ def follow(disk: Disk, port: int) -> None:
     while data := leader.recv(READ_BYTES):
         messages.feed(data)
         for entries, is_awaited, applies in messages:
-            disk.append(entries)
+            node.append(entries)
             if is_awaited:
                 leader.send(b".")
             gathered += entries
             if applies:
-                disk.apply(gathered)
+                node.apply(gathered)
                 gathered = []
 
 
-def lead(disk: Disk, path: Path, ports: list[int]) -> None:
-    quick, other = (socket.create_connection(("127.0.0.1", port)) for port in ports)
-    for follower in (quick, other):
-        follower.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+def connect(port: int) -> socket.socket:
+    follower = socket.create_connection(("127.0.0.1", port))
+    follower.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return follower
+
+
+def lead(node: Node, path: Path, ports: list[int]) -> None:
+    quick, other = map(connect, ports)
     server = socket.create_server(str(path), family=socket.AF_UNIX)
     print("ready", flush=True)
-    writers: dict[socket.socket, msgpack.Unpacker] = {}
+    writers: list[socket.socket] = []
     gathered, due = [], 0.0
     while True:
         proposed: dict[socket.socket, bytes] = {}
         for ready in select.select([server, *writers], [], [])[0]:
             if ready is server:
-                writers[server.accept()[0]] = msgpack.Unpacker()
-            elif data := ready.recv(READ_BYTES):
-                writers[ready].feed(data)
-                proposed.update((ready, entry) for entry in writers[ready])
+                writers.append(server.accept()[0])
+            elif data := read_frame(ready):
+                if entry := node.take(ready, data):
+                    proposed[ready] = entry
             else:
-                del writers[ready]
+                writers.remove(ready)
                 ready.close()
         if not proposed:
             continue
@@ -90,21 +115,21 @@ def lead(disk: Disk, path: Path, ports: list[int]) -> None:
         if is_due:
             other.sendall(msgpack.packb((gathered, False, True)))
             gathered, due = [], time.monotonic() + GATHER_S
-        disk.append(entries)
+        node.append(entries)
         if not quick.recv(1):
             return
-        disk.apply(entries)
-        for writer in proposed:
-            writer.send(b".")
+        node.apply(entries)
+        for position, writer in enumerate(proposed):
+            writer.send(node.answer(position))
 
 
-def main() -> None:
+def main(kind: type[Node]) -> None:
     folder, ports = Path(sys.argv[1]), [int(port) for port in sys.argv[2:]]
     if len(ports) == 1:
-        follow(Disk(folder), *ports)
+        follow(kind(folder), *ports)
     else:
-        lead(Disk(folder), folder / "socket", ports)
+        lead(kind(folder), folder / "node.sock", ports)
 
 
 if __name__ == "__main__":
-    main()
+    main(Node)

@@ -1,0 +1,59 @@
+"""The bare loops between the product's backend and its applier: a write's cost if consensus cost nothing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from benchmarks.floor.node import Node, frame, main
+from raftdjango.applier import Applier, LogEntry, open_database
+from raftdjango.client.channel_pb2 import Answer, Request
+from raftdjango.writeset import LEVEL, VerdictKind, encode_verdict
+
+if TYPE_CHECKING:
+    import socket
+    from pathlib import Path
+
+KEYS_APART = 10**7
+"""Leases skip so many keys once the applier has given some."""
+
+
+class ApplyingNode(Node):
+    """Speaks as much of the local channel as the workloads need."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self._applier = Applier(open_database(folder / "db.sqlite3"))
+        self._applier.prepare()
+        self._next_key = 1
+
+    def take(self, writer: socket.socket, data: bytes) -> bytes | None:
+        request = Request.FromString(data)
+        if request.HasField("propose"):
+            return request.propose.command
+        answer = Answer(cluster_time_ms=1, level=LEVEL)
+        if request.HasField("hello"):
+            answer.welcome.transaction_bytes_max = 2**26
+        else:
+            self._next_key += KEYS_APART * bool(self._applier.given_keys)
+            self._applier.given_keys.clear()
+            answer.keys.range.first = self._next_key
+            answer.keys.range.count = request.lease_keys.count
+            self._next_key += request.lease_keys.count
+        writer.sendall(frame(answer.SerializeToString()))
+        return None
+
+    def apply(self, entries: list[bytes]) -> None:
+        numbered = enumerate(entries, self._applier.state.applied_index + 1)
+        self._applied = self._applier.apply_batch([LogEntry(n, 1, 1, each) for n, each in numbered])
+
+    def answer(self, position: int) -> bytes:
+        applied, answer = self._applied[position], Answer()
+        assert applied.verdict is not None
+        assert applied.verdict.kind is VerdictKind.APPLIED
+        answer.outcome.verdict = encode_verdict(applied.verdict)
+        answer.outcome.log_index = applied.index
+        return frame(answer.SerializeToString())
+
+
+if __name__ == "__main__":
+    main(ApplyingNode)

@@ -12,6 +12,8 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.writeset import (
     BlindInsert,
     Command,
+    InsertStaged,
+    Stage,
     Table,
     Update,
     VerdictKind,
@@ -19,6 +21,7 @@ from raftdjango.writeset import (
     encode_command,
     row_digest,
 )
+from raftdjango.writeset.parts import STAGED_LEVEL
 from tests.simulated_nodes.clockwork import Violation, sleep
 
 NOTES = Table("note", ("id", "text"), (0,))
@@ -81,7 +84,16 @@ class Worker:
         key = self._number * KEYS_APART + self._made
         text = f"{key} " + "x" * self._rng.choice((1, 10, 1000, 20_000))
         promises.refused.add(text)
-        write_set = WriteSet(promises.version, (BlindInsert(NOTES, (0, 1), (key, text)),))
+        version, insert = promises.version, BlindInsert(NOTES, (0, 1), (key, text))
+        # Not drawn, so that the seeds that have failed stay the runs that they were.
+        if self._world.seed % 5 in {1, 4} and key % 3 == 0 and self.client.level() >= STAGED_LEVEL:
+            try:
+                self.propose(Stage(key, ((key, text),)))
+            except CommitUncertain:
+                return
+            insert = InsertStaged(NOTES, key, 1)
+            self._world.coverage["a row came as a piece"] += 1
+        write_set = WriteSet(version, (insert,))
         try:
             outcome = self.propose(write_set)
         except CommitUncertain as doubt:

@@ -7,7 +7,6 @@ import sqlite3
 import threading
 import time
 from contextlib import closing, suppress
-from itertools import chain
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
@@ -16,12 +15,10 @@ from django.db.backends.sqlite3._functions import (  # type: ignore[import-untyp
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
     from pathlib import Path
 
 STATEMENTS_CACHED = 512
-PARAMETERS_AT_ONCE = 999
-"""Every SQLite takes so many in one statement."""
 OPEN_S = 30.0
 """How long a new connection waits for the file.  The first connection after a crash has it to itself while it
 recovers SQLite's write-ahead log, and so has the last one while it closes."""
@@ -65,21 +62,6 @@ def open_database(
     connection.execute("PRAGMA schema_version").fetchall()
     connection.execute(f"PRAGMA busy_timeout = {int(timeout_s * 1000)}")
     return connection
-
-
-def insert_together(
-    connection: sqlite3.Connection, sql: str, rows: Sequence[Sequence[object]]
-) -> None:
-    """Execute `INSERT ... VALUES (?, ...)` for all rows, dozens in a statement: that saves a third."""
-    width = len(rows[0])
-    step = max(1, PARAMETERS_AT_ONCE // width)
-    end = len(rows) - len(rows) % step
-    if end:
-        connection.executemany(
-            sql + f", ({', '.join('?' * width)})" * (step - 1),
-            (list(chain.from_iterable(rows[at : at + step])) for at in range(0, end, step)),
-        )
-    connection.executemany(sql, rows[end:])
 
 
 def remove_database(path: Path) -> None:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import staging
 from raftdjango.applier.actions import check_restrictions, delete_with_actions, update_with_actions
-from raftdjango.applier.database import insert_together
 from raftdjango.applier.faults import Rejected, is_same_everywhere, is_too_long, message_of
 from raftdjango.applier.keys import check_unused, choose, highest_key, lease_used
 from raftdjango.applier.plans import Plan
@@ -179,6 +178,7 @@ class Operations:
             raise Rejected(Verdict(kind, table=violated.child, message=MESSAGE))
 
     def _execute_many(self, sql: str, rows: Sequence[Row]) -> None:
+        """Row by row: within a savepoint, each INSERT of several rows journals its pages anew, in a temporary file."""
         if len(rows) == 1:
             self._cursor.execute(sql, rows[0])
         else:
@@ -217,15 +217,11 @@ class Operations:
 
     def _inserts(self, operations: Sequence[Insert]) -> None:
         plan = self.plan(operations[0].table)
-        rows = [each.row for each in operations]
-        if self._statements or plan.has_triggers:
-            # SQLite's own foreign keys, and triggers, could tell where a statement ends.
-            self._execute_many(plan.insert_whole, rows)
-        else:
-            insert_together(self._cursor.connection, plan.insert_whole, rows)
+        self._execute_many(plan.insert_whole, [each.row for each in operations])
         self.changed.add(plan.table.name)
         if plan.outgoing:
-            self.references.written(plan, [self._reread(plan, row) for row in rows])
+            rows = [self._reread(plan, each.row) for each in operations]
+            self.references.written(plan, rows)
 
     def _insert_staged(self, operation: InsertStaged) -> None:
         plan, piece = self.plan(operation.table), (operation.first, operation.count)
@@ -233,9 +229,9 @@ class Operations:
             raise conflict(plan.table, (), GONE)
         sql = plan.insert_from(staging.select(len(plan.table.columns)))
         places = tuple({place for link in plan.outgoing for place in link.positions})
-        rows = self._cursor.execute(sql + plan.returning(places), piece).fetchall()
+        rows = set(self._cursor.execute(sql + plan.returning(places), piece))
         self.changed.add(plan.table.name)
-        self.references.written(plan, [plan.spread(places, row) for row in set(rows)])
+        self.references.written(plan, [plan.spread(places, row) for row in rows])
 
     def _update(self, operation: Update) -> None:
         plan = self.plan(operation.table)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import insert_together
 from raftdjango.applier.faults import Rejected
 from raftdjango.applier.tables import STAGED, has_table
 from raftdjango.writeset import Verdict, VerdictKind
@@ -37,8 +36,7 @@ def stage(cursor: sqlite3.Cursor, piece: Stage, time_ms: int) -> None:
         f" (id INTEGER PRIMARY KEY, time_ms INTEGER NOT NULL, {_columns(STAGED_COLUMNS_MAX)})"
     )
     width = len(piece.rows[0])
-    insert_together(
-        cursor.connection,
+    cursor.connection.executemany(
         f"INSERT INTO main.{STAGED} (id, time_ms, {_columns(width)}) VALUES (?, ?{', ?' * width})",
         [(number, time_ms, *row) for number, row in enumerate(piece.rows, piece.first)],
     )

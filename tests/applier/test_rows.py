@@ -17,7 +17,7 @@ from raftdjango.writeset import (
     VerdictKind,
     row_digest,
 )
-from tests.applier.replica import Replica, sql
+from tests.applier.replica import sql
 
 THING = Table("thing", ("id", "name", "value"), (0,))
 SCHEMA = "CREATE TABLE thing (id integer PRIMARY KEY AUTOINCREMENT, name text UNIQUE, value)"
@@ -338,22 +338,3 @@ def test_many_rows_in_one_entry(node):
     more = [node.insert(THING, n, f"n{n}", n) for n in range(4000, 4010)]
     assert node.apply(*more, again).kind == VerdictKind.CONSTRAINT_CONFLICT
     assert node.select("SELECT count(*) FROM thing") == [(3000,)]
-
-
-@pytest.mark.parametrize("count", [498, 499, 500, 998, 1200])
-def test_rows_that_share_statements_are_all_inserted_or_none(count):
-    node = Replica("CREATE TABLE many (id INTEGER PRIMARY KEY, v REAL UNIQUE)")
-    table, rows = Table("many", ("id", "v"), (0,)), [(n, n / 2) for n in range(count)]
-    inserts = [node.insert(table, *row) for row in rows]
-    twice = node.apply(*inserts, node.insert(table, -1, 0))
-    assert twice.message == "UNIQUE constraint failed: many.v"
-    assert node.apply(*inserts).kind is VerdictKind.APPLIED
-    assert node.select("SELECT * FROM many ORDER BY id") == rows
-
-
-def test_beside_statements_sqlite_checks_foreign_keys_row_by_row():
-    """As nodes of earlier releases do."""
-    node, table = Replica(), Table("tree", ("id", "parent"), (0,))
-    create = sql("CREATE TABLE tree (id INTEGER PRIMARY KEY, parent REFERENCES tree)")
-    verdict = node.apply(create, *[node.insert(table, n, 1) for n in range(600)])
-    assert verdict.kind is VerdictKind.CONSTRAINT_CONFLICT

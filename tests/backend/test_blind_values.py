@@ -11,10 +11,7 @@ import django
 import pytest
 from django.db import IntegrityError, connection
 from django.db.models import F
-from hypothesis import given
-from hypothesis import strategies as st
 
-from raftdjango.backends.sqlite3.compiler import SAVED_AS_IS
 from tests.backend.blind_models import (
     Dated,
     Defaulted,
@@ -225,10 +222,3 @@ def test_constraints_are_not_checked_while_they_are_disabled(proposed: list[list
     with pytest.raises(IntegrityError, match="invalid foreign key"):
         connection.check_constraints()
     Visit.objects.all().delete()
-
-
-@pytest.mark.parametrize(("field", "kind"), SAVED_AS_IS.items())
-@given(data=st.data())
-def test_django_would_save_these_values_unchanged(field, kind, data):
-    value = data.draw(st.from_type(kind))
-    assert repr(field().get_db_prep_save(value, connection)) == repr(value)

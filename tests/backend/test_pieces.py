@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
@@ -10,9 +12,10 @@ from raftdjango.backends.sqlite3.transactions import pieces
 from raftdjango.consistency.recording import recording
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
 from raftdjango.testing.consensus import InProcessClient
+from raftdjango.transaction import serializable
 from raftdjango.writeset import Stage, Unstage
 from tests.backend.blind_support import committed, elsewhere
-from tests.backend.models import Account, Booking
+from tests.backend.models import Account, Booking, Tag
 
 pytestmark = committed
 
@@ -63,29 +66,33 @@ def test_others_write_between_the_pieces_and_see_none(after_first, proposed):
     after_first(Stage, lambda: elsewhere(other))
     made = create()
     assert seen == [(0, staged_rows() + 3)]
-    assert proposed == [["BlindInsert"], ["InsertStaged"] * 5]
+    assert proposed == [["BlindInsert"], ["InsertStaged"]]
     found = Account.objects.exclude(name="other").values_list("pk", "name")
     assert dict(found) == {each.pk: each.name for each in made}
 
 
-def test_other_changes_keep_their_place(proposed):
+def test_rows_of_several_tables_keep_their_order(proposed):
     with transaction.atomic():
-        first, *_ = create(6)
-        Account.objects.filter(pk=first.pk).update(name="renamed")
-        Account.objects.create(name="0")
-        Booking.objects.bulk_create(Booking(account=first, amount=n) for n in range(6))
-    assert proposed == [[*["InsertStaged"] * 2, "Update", "Insert", *["InsertStaged"] * 2]]
-    found = Booking.objects.filter(account__name="renamed").order_by("pk")
-    assert [each.amount for each in found] == list(range(6))
+        first, *_ = create(7)
+        Tag.objects.create(slug="between")
+        Booking.objects.bulk_create(Booking(account=first, amount=n) for n in range(7))
+    assert proposed == [["InsertStaged", "Insert", "InsertStaged"]]
+    assert [each.amount for each in first.booking_set.order_by("pk")] == list(range(7))
 
 
-def test_a_block_that_loses_meanwhile_is_made_once(after_first):
-    counter = Account.objects.filter(pk=Account.objects.create(name="counter").pk)
-    after_first(Stage, lambda: elsewhere(lambda: counter.update(balance=10)))
-    with transaction.atomic():
-        create()
-        counter.update(balance=F("balance") + 1)
-    assert (counter.get().balance, Account.objects.count()) == (11, 14)
+def test_long_rows_make_short_pieces(monkeypatch):
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 100)
+    rows = tuple(("x" * length,) for length in (200, 60, 60, 1, 1, 1, 1))
+    assert [len(piece.rows) for piece in pieces._cut(rows, 0)] == [1, 2, 3, 1]
+
+
+def test_a_block_that_loses_is_replayed_however_long_its_pieces_took(after_first, settings):
+    settings.RAFTDJANGO = {**getattr(settings, "RAFTDJANGO", {}), "COMMIT_TIMEOUT_S": 1}
+    after_first(
+        Stage, lambda: elsewhere(lambda: (Account.objects.create(name="12"), time.sleep(1)))
+    )
+    Account.objects.bulk_create([Account(name=str(n)) for n in range(13)], ignore_conflicts=True)
+    assert Account.objects.count() == 13
 
 
 def test_a_value_that_is_taken_meanwhile_undoes_all(after_first):
@@ -99,13 +106,15 @@ def test_a_missing_parent_is_no_conflict(proposed):
     with pytest.raises(IntegrityError, match="FOREIGN KEY") as raised:
         Booking.objects.bulk_create(Booking(pk=n + 1, account_id=-1) for n in range(12))
     assert raised.type is IntegrityError
-    assert proposed == [["InsertStaged"] * 4]
+    assert proposed == [["InsertStaged"]]
 
 
 def test_doubt_about_a_piece_is_no_doubt_about_the_transaction(after_first):
-    after_first(Stage, uncertain)
+    seen = []
+    after_first(Stage, lambda: (elsewhere(lambda: seen.append(staged_rows())), uncertain()))
     with recording() as record, pytest.raises(ClusterUnavailable, match="piece 1 of 5"):
         create()
+    assert seen == [staged_rows() + 3]
     assert not record.may_have_written
     assert not Account.objects.exists()
 
@@ -121,11 +130,16 @@ def test_the_size_limit_is_of_the_whole(monkeypatch):
         create(prefix="x" * 45)
 
 
-def test_few_rows_locks_and_earlier_levels_travel_whole(monkeypatch, proposed):
-    create(11, "few")
+def test_few_rows_locks_updates_reads_and_earlier_levels_travel_whole(monkeypatch, proposed):
+    create(6, "few")
     with transaction.atomic():
-        Account.objects.select_for_update().get(name="few0")
-        create(prefix="locked")
+        Account.objects.get_or_create(name="locked")
+        create(12, "locked")
+    with transaction.atomic():
+        Account.objects.filter(pk=Account.objects.first().pk).update(balance=F("balance") + 1)
+        create(prefix="updated")
+    with serializable():
+        create(prefix=f"after {Account.objects.count()}")
     monkeypatch.setattr(InProcessClient, "level", lambda self: 5)
     create(prefix="earlier")
-    assert [each.count("Insert") for each in proposed] == [11, 13, 13]
+    assert [each.count("Insert") for each in proposed] == [6, 13, 13, 13, 13]

@@ -61,7 +61,7 @@ def test_pieces_outlive_the_death_of_all_nodes(bare_cluster: Cluster, tmp_path: 
     large.begin("in_pieces", "large", 60, 100_000, str(pause))
     wait_until(pause.exists, "two pieces")
     cluster.worker("n1").call("hooks")  # Others write meanwhile.
-    assert notes_and_staged() == (0, 20)
+    assert notes_and_staged() == (0, 42)
     cluster.kill("n1", "n2", "n3")
     cluster.start()
     cluster.leader()

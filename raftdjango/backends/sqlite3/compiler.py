@@ -17,7 +17,6 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import EmptyResultSet
-from django.db import models
 from django.db.models import AutoField, BigAutoField, SmallAutoField
 from django.db.models.sql import compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
@@ -55,16 +54,6 @@ PLAIN = frozenset(
     {type(None), bool, int, float, str, bytes, Decimal, dt.date, dt.datetime, dt.time}
 )
 """Types of values that can be nothing but a parameter."""
-SAVED_AS_IS = {
-    **dict.fromkeys([models.CharField, models.TextField, models.SlugField, models.EmailField], str),
-    **dict.fromkeys(
-        [models.IntegerField, models.BigIntegerField, models.PositiveIntegerField], int
-    ),
-    **dict.fromkeys(ORDINARY_KEYS, type(None)),
-    models.FloatField: float,
-    models.BooleanField: bool,
-}
-"""By type of field, subclasses excluded: the type of the values that Django saves unchanged."""
 _SIZED = frozenset({str, bytes, memoryview})
 
 
@@ -120,12 +109,6 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
         # A subclass may store something else, which SQLite does not count up.
         ordinary = type(field) in ORDINARY_KEYS or field.db_type(self.connection) == "integer"
         return field if ordinary else None
-
-    def prepare_value(self, field: Any, value: Any) -> Any:
-        """The value as the database gets it.  Django takes six calls to leave one as it is."""
-        if SAVED_AS_IS.get(type(field)) is type(value):
-            return value
-        return super().prepare_value(field, value)
 
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
         """Placeholders and parameters; remembered when all are values."""

@@ -605,7 +605,8 @@ class Statements:
                 if beaten is None:
                     return
                 defeats += 1
-                if defeats == ATTEMPTS_MAX or time.monotonic() > deadline:
+                # One replay in any case: the pieces of a large insert may have taken all the time.
+                if defeats == ATTEMPTS_MAX or (defeats > 1 and time.monotonic() > deadline):
                     raise beaten
                 if defeats >= EXCLUSIVE_AFTER:
                     replication.claims.give_back()

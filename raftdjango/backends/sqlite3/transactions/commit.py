@@ -80,11 +80,13 @@ def propose(replication: Replication, unit: Unit) -> TransactionConflict | None:
     proposal_id, command = _encode(replication, unit.write_set)
     staged, write_set = pieces.split(replication, unit.write_set, len(command))
     if staged:
-        pieces.stage(replication.client, staged)
-        proposal_id, command = _encode(replication, write_set)
-    outcome = _send(replication, write_set, proposal_id, command)
-    if staged:
-        pieces.unstage(replication.client, staged)
+        try:
+            pieces.stage(replication.client, staged)
+            outcome = propose_body(replication, write_set)
+        finally:
+            pieces.unstage(replication.client, staged)
+    else:
+        outcome = _send(replication, write_set, proposal_id, command)
     block = replication.transaction.block
     try:
         raise_verdict(

@@ -2,7 +2,10 @@
 
 Each piece is an entry that stages rows on every node (`applier/staging.py`).  The write-set then names the
 pieces, and SQLite copies their rows into the table: all or none, as ever.  Afterwards the worker has the
-pieces deleted, again one by one.
+pieces deleted.
+
+Only a transaction that does nothing but insert travels so.  Another one could lose a row to a faster
+transaction meanwhile.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import secrets
 from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.db import DatabaseError
@@ -26,45 +30,59 @@ from raftdjango.writeset import (
     Unstage,
     VerdictKind,
     encode_command,
+    pack_row,
 )
 from raftdjango.writeset.parts import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_LEVEL
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.client import NodeClient
-    from raftdjango.writeset import Operation, Table, Verdict, WriteSet
+    from raftdjango.writeset import Operation, Row, Verdict, WriteSet
 
-PIECE_BYTES, PIECE_ROWS = 1024 * 1024, 5_000
-"""A piece has about so many bytes, or so many rows."""
-PIECES_MIN = 4
-"""A write-set that would make fewer travels whole: staging writes each row twice."""
-UNSTAGE_S = 2.0
-"""How long a worker waits for a piece to be deleted.  The applier prunes what is left."""
+PIECE_BYTES, PIECE_ROWS = 2 * 1024 * 1024, 10_000
+"""A piece ends with the row that reaches one of these."""
+PIECES_MIN = 3
+"""Rows that would make fewer travel in the write-set: staging writes each row twice."""
+UNSTAGED_AT_ONCE = 3
+"""Pieces.  Deleting them is quicker than storing them."""
+UNSTAGE_S = 5.0
+"""How long a worker waits for them to be deleted.  The applier prunes what is left."""
 
 
 def split(replication: Replication, write_set: WriteSet, size: int) -> tuple[list[Stage], WriteSet]:
     """The pieces of a write-set of `size` bytes, if it is worth any, and the rest of it."""
-    total = len(write_set.operations)
-    step = max(1, min(PIECE_ROWS, total * PIECE_BYTES // size))
-    if total < PIECES_MIN * step or size > STAGED_BYTES_MAX or not _may_stage(replication):
+    operations = write_set.operations
+    is_small = size <= PIECE_BYTES and len(operations) <= PIECE_ROWS
+    if is_small or size > STAGED_BYTES_MAX or not _may_stage(replication):
+        return [], write_set
+    inserts = [each for each in operations if isinstance(each, Insert)]
+    if len(inserts) < len(operations) or write_set.reads is not None:
         return [], write_set
     pieces: list[Stage] = []
     rest: list[Operation] = []
     first = secrets.randbits(62)
-    for table, group in groupby(write_set.operations, _inserted_into):
+    for table, group in groupby(inserts, attrgetter("table")):
         run = list(group)
-        if table is None or len(run) < step or len(table.columns) > STAGED_COLUMNS_MAX:
+        cut = list(_cut(tuple([each.row for each in run]), first))
+        if len(cut) < PIECES_MIN or len(table.columns) > STAGED_COLUMNS_MAX:
             rest += run
-            continue
-        rows = tuple([each.row for each in run if isinstance(each, Insert)])
-        for start in range(0, len(rows), step):
-            piece = Stage(first + start, rows[start : start + step])
-            pieces.append(piece)
-            rest.append(InsertStaged(table, piece.first, len(piece.rows)))
-        first += len(rows)
+        else:
+            pieces += cut
+            # One statement for all: each would journal the pages of the table's indexes anew.
+            rest.append(InsertStaged(table, first, len(run)))
+            first += len(run)
     return pieces, replace(write_set, operations=tuple(rest))
+
+
+def _cut(rows: tuple[Row, ...], first: int) -> Iterator[Stage]:
+    start = size = 0
+    for end, row in enumerate(rows, 1):
+        size += len(pack_row(row))
+        if size >= PIECE_BYTES or end - start == PIECE_ROWS or end == len(rows):
+            yield Stage(first + start, rows[start:end])
+            start, size = end, 0
 
 
 def _may_stage(replication: Replication) -> bool:
@@ -73,10 +91,6 @@ def _may_stage(replication: Replication) -> bool:
     return (
         not (has_locks or replication.nested.active) and replication.client.level() >= STAGED_LEVEL
     )
-
-
-def _inserted_into(operation: Operation) -> Table | None:
-    return operation.table if isinstance(operation, Insert) else None
 
 
 def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:
@@ -94,10 +108,11 @@ def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:
 
 
 def unstage(client: NodeClient, pieces: Sequence[Stage]) -> None:
-    """Have the pieces deleted.  The transaction has its verdict, which no error here may hide."""
+    """Have the pieces deleted.  No error here may hide what became of the transaction."""
     with suppress(DatabaseError):
-        for piece in pieces:
-            _propose(client, Unstage(piece.first, len(piece.rows)), UNSTAGE_S)
+        for at in range(0, len(pieces), UNSTAGED_AT_ONCE):
+            count = sum(len(piece.rows) for piece in pieces[at : at + UNSTAGED_AT_ONCE])
+            _propose(client, Unstage(pieces[at].first, count), UNSTAGE_S)
 
 
 def _propose(client: NodeClient, body: Stage | Unstage, timeout_s: float) -> Verdict:

@@ -131,7 +131,8 @@ def test_the_size_limit_is_of_the_whole(monkeypatch):
 
 
 def test_few_rows_locks_updates_reads_and_earlier_levels_travel_whole(monkeypatch, proposed):
-    create(6, "few")
+    with transaction.atomic():
+        create(6, "few")
     with transaction.atomic():
         Account.objects.get_or_create(name="locked")
         create(12, "locked")

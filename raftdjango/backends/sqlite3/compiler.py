@@ -17,6 +17,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import EmptyResultSet
+from django.db import transaction
 from django.db.models import AutoField, BigAutoField, SmallAutoField
 from django.db.models.sql import compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
@@ -26,7 +27,7 @@ from raftdjango.backends.sqlite3.statements import blind
 from raftdjango.backends.sqlite3.statements.facts import SQLITES_OWN
 from raftdjango.backends.sqlite3.statements.for_update import SQLCompiler
 from raftdjango.backends.sqlite3.statements.where import change_where
-from raftdjango.backends.sqlite3.transactions import commit
+from raftdjango.backends.sqlite3.transactions import commit, pieces
 from raftdjango.writeset import WHERE_LEVEL, ChangeWhere
 
 if TYPE_CHECKING:
@@ -91,6 +92,11 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
             self._made = self.connection.ops.bulk.sql_of(self)
             return super().execute_sql(returning_fields)
         made = self.as_sql()
+        if (count := len(self.query.objs)) > 1 and pieces.is_large(count, self._size()):
+            # Only blocks travel in pieces, and Django 6 opens none for a single batch.
+            self._made = made
+            with transaction.atomic(using=self.connection.alias):
+                return super().execute_sql(returning_fields)
         for _ in range(SCHEMA_ATTEMPTS):
             operations = self._operations()
             if not operations:
@@ -135,7 +141,10 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
         0 where they may be ignored, or undone by a block around `bulk_create()`.
         """
         is_alone = self.connection.commit_on_exit and len(self.connection.atomic_blocks) == 1
-        if self._rows is None or self.query.on_conflict is not None or not is_alone:
+        return self._size() if is_alone and self.query.on_conflict is None else 0
+
+    def _size(self) -> int:
+        if self._rows is None:
             return 0
         fields, rows = self._rows
         return len(fields) * len(rows) + sum(

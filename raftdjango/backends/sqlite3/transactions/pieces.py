@@ -51,11 +51,19 @@ UNSTAGE_S = 5.0
 """How long a worker waits for them to be deleted.  The applier prunes what is left."""
 
 
+def is_large(rows: int, size: int) -> bool:
+    """Whether so many rows, of `size` bytes together, may make enough pieces."""
+    return rows >= PIECES_MIN and max(rows / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
+
+
 def split(replication: Replication, write_set: WriteSet, size: int) -> tuple[list[Stage], WriteSet]:
     """The pieces of a write-set of `size` bytes, if it is worth any, and the rest of it."""
     operations = write_set.operations
-    is_small = size <= PIECE_BYTES and len(operations) <= PIECE_ROWS
-    if is_small or size > STAGED_BYTES_MAX or not _may_stage(replication):
+    if (
+        not is_large(len(operations), size)
+        or size > STAGED_BYTES_MAX
+        or not _may_stage(replication)
+    ):
         return [], write_set
     inserts = [each for each in operations if isinstance(each, Insert)]
     if len(inserts) < len(operations) or write_set.reads is not None:

@@ -163,7 +163,7 @@ def _fields(message: m.Message) -> dict[str, Any]:
 
 
 def _append_entries_in(parsed: pb.AppendEntries) -> m.AppendEntries:
-    prev, terms, times = _number(parsed.prev_log_index), parsed.terms[:], parsed.times_ms[:]
+    prev, terms, times = _number(parsed.prev_log_index), parsed.terms, parsed.times_ms
     count = len(terms)
     if not len(times) == len(parsed.kinds) == len(parsed.data) == count:
         raise Malformed("entries whose columns differ in length")
@@ -188,7 +188,7 @@ def _append_entries_in(parsed: pb.AppendEntries) -> m.AppendEntries:
         leader=_node_id(parsed.leader),
         prev_log_index=prev,
         prev_log_term=_number(parsed.prev_log_term),
-        entries=tuple(map(Entry, indexes, terms, kinds, times, parsed.data[:])),
+        entries=tuple(map(Entry, indexes, terms, kinds, times, parsed.data)),
         leader_commit=_number(parsed.leader_commit),
         session=_number(parsed.session),
     )

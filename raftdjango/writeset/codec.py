@@ -305,9 +305,9 @@ def _table(data: bytes) -> Table:
 def _decode_write_set(message: pb.WriteSet) -> WriteSet:
     if message.schema_version > INTEGER_MAX:
         raise MalformedCommand("A schema version is no log index.")
-    tables = [_table(table.SerializeToString()) for table in message.tables[:]]
+    tables = [_table(table.SerializeToString()) for table in message.tables]
     parts: list[Operation] = []
-    for part in message.operations[:]:
+    for part in message.operations:
         if part.rows and part.kind != operations.INSERT_STAGED:
             parts += operations.decode_rows(part, tables)
         else:
@@ -370,7 +370,7 @@ def _decode_verdict(data: bytes) -> Verdict:
         unpack_row(message.key) if message.key else (),
         message.message,
         message.row_count,
-        tuple(map(unpack_row, message.rows[:])),
+        tuple([unpack_row(row) for row in message.rows]),
         message.first_key,
         message.granted,
     )

@@ -97,7 +97,7 @@ def decode_rows(message: pb.Operation, tables: Sequence[Table]) -> list[Operatio
     if message.table >= len(tables) or message.kind not in _ROWS.values():
         raise MalformedCommand("Rows come together that cannot, or name no table.")
     table, kind = tables[message.table], message.kind
-    columns = _positions(tuple(message.columns[:]), table)
+    columns = _positions(tuple(message.columns), table)
     width = len(columns) if kind == UPDATE else len(table.columns)
     new = unpack_rows(message.new, width)
     if set(map(len, new)) - {width}:
@@ -272,7 +272,7 @@ def _positions(positions: tuple[int, ...], table: Table) -> tuple[int, ...]:
 
 
 def _columns_and_values(message: pb.Operation, table: Table) -> tuple[tuple[int, ...], Row]:
-    columns = _positions(tuple(message.columns[:]), table)
+    columns = _positions(tuple(message.columns), table)
     if not columns and not message.new:
         return (), ()
     values = unpack_row(message.new, len(columns))
@@ -314,13 +314,13 @@ def _decode_statement(message: pb.Operation) -> Statement:
 
 def _decode_blind_insert(message: pb.Operation, table: Table) -> BlindInsert:
     columns, values = _columns_and_values(message, table)
-    returning = tuple(message.returning[:])
+    returning = tuple(message.returning)
     return BlindInsert(
         table,
         columns,
         values,
         _positions(returning, table) if returning else (),
-        tuple(message.returning_names[:]),
+        tuple(message.returning_names),
         _expected(message),
         message.without_key,
     )
@@ -338,7 +338,7 @@ def _decode_blind_delete(message: pb.Operation, table: Table) -> BlindDelete:
 
 
 def _decode_change_where(message: pb.Operation, table: Table) -> ChangeWhere:
-    columns = _positions(tuple(message.columns[:]), table)
+    columns = _positions(tuple(message.columns), table)
     if message.sql.startswith("SET ") is not bool(columns):
         raise MalformedCommand(f"A change of rows of {table.name!r} does not fit its columns.")
     parameters = unpack_row(message.parameters, PARAMETERS_MAX)

@@ -63,7 +63,7 @@ def pack_row(row: Sequence[Value]) -> bytes:
     if not _STORAGE.issuperset(map(type, row)):
         row = storage_row(row)
     packed: bytes = msgpack.packb(row)
-    if 0xCF in packed and _too_large(row):
+    if _UINT64.search(packed) and _too_large(row):
         raise OverflowError("An integer does not fit into 64 bits.")
     return packed
 
@@ -139,7 +139,7 @@ def _too_large(row: Sequence[Any]) -> bool:
 def _check(values: Sequence[Any], packed: bytes) -> None:
     if not _STORAGE.issuperset(map(type, values)):
         raise MalformedCommand("A row holds a value that is no SQLite storage class.")
-    if 0xCF in packed and _UINT64.search(packed) and _too_large(values):
+    if _UINT64.search(packed) and _too_large(values):
         raise MalformedCommand("An integer in a row does not fit into 64 bits.")
 
 

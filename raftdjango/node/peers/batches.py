@@ -75,10 +75,10 @@ def encode_batch(items: Iterable[PeerItem], *, forming: Nodes = ()) -> bytes:
 
 def decode_batch(batch: pb.Batch) -> list[PeerItem]:
     """The items of a batch; raises `raftcore.errors.Malformed`."""
-    # Slices: iterating over a repeated field ends with an exception, which takes twice as long.
-    items: list[PeerItem] = list(map(decode_message, batch.raft[:] + batch.later[:]))
-    items += [Forward(each.proposal_id, each.command) for each in batch.forwards[:]]
-    items += batch.answers[:] + batch.turns[:]
+    items: list[PeerItem] = [decode_message(data) for data in (*batch.raft, *batch.later)]
+    items.extend([Forward(each.proposal_id, each.command) for each in batch.forwards])
+    items.extend(batch.answers)
+    items.extend(batch.turns)
     if batch.HasField("facts"):
         items.append(batch.facts)
     return items

@@ -67,9 +67,7 @@ def storage_row(values: Sequence[Any]) -> Row:
     return tuple(
         [
             value
-            if type(value) in _EXACT
-            or (type(value) is int and INTEGER_MIN <= value <= INTEGER_MAX)
-            or (type(value) is float and value == value)
+            if type(value) in _EXACT or (type(value) is int and INTEGER_MIN <= value <= INTEGER_MAX)
             else _storage(value)
             for value in values
         ]

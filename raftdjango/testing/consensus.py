@@ -329,8 +329,8 @@ class InProcessClient:
         """Apply at once."""
         captured_at, self._captured_at = self._captured_at, None
         consensus = self.consensus
-        if entry_pb2.Command.FromString(command).HasField("stage"):
-            # The transaction goes on, with its keys and its digest.
+        if entry_pb2.Command.FromString(command).WhichOneof("body") in {"stage", "unstage"}:
+            # Only the write-set ends a transaction: it keeps its keys and its digest.
             self._captured_at = None if captured_at is None else captured_at + 1
             return consensus.propose(command, None)
         comes_again = False

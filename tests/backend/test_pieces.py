@@ -8,7 +8,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3.transactions import pieces
+from raftdjango.backends.sqlite3.transactions import commit, pieces
 from raftdjango.consistency.recording import recording
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
 from raftdjango.testing.consensus import InProcessClient
@@ -117,6 +117,28 @@ def test_doubt_about_a_piece_is_no_doubt_about_the_transaction(after_first):
     assert seen == [staged_rows() + 3]
     assert not record.may_have_written
     assert not Account.objects.exists()
+
+
+def test_doubt_about_the_write_set_reaches_the_caller(monkeypatch):
+    """Told that nothing was written, it would insert the rows twice."""
+    send = commit._send
+    with monkeypatch.context() as patch:
+        patch.setattr(commit, "_send", lambda *proposal: (send(*proposal), uncertain()))
+        with pytest.raises(CommitUncertain):
+            create()
+    assert Account.objects.count() == 13
+
+
+def test_pieces_that_were_pruned_are_sent_again_with_the_same_keys(after_first, monkeypatch):
+    def lose_the_first(client, staged):
+        monkeypatch.setattr(pieces, "stage", stage)
+        stage(client, staged[1:])
+
+    stage = pieces.stage
+    monkeypatch.setattr(pieces, "stage", lose_the_first)
+    after_first(Unstage, lambda: elsewhere(lambda: Account.objects.create(name="other")))
+    made = create()
+    assert list(Account.objects.exclude(name="other").order_by("pk")) == made
 
 
 def test_a_failure_to_tidy_up_hides_no_commit(after_first):

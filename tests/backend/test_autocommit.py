@@ -160,7 +160,8 @@ class TestStaleViews(TransactionTestCase):
         Account.objects.create(name="ada")
 
         def leave(call: int) -> None:
-            elsewhere(lambda: Account.objects.filter(name="ada").delete())
+            if call == 2:  # At commit: the first one comes before the error.
+                elsewhere(lambda: Account.objects.filter(name="ada").delete())
 
         with (
             before_each("refresh", leave),
@@ -177,13 +178,13 @@ class TestStaleViews(TransactionTestCase):
         Account.objects.create(name="ada")
 
         def bystander(call: int) -> None:
-            elsewhere(lambda: Account.objects.create(name="carl"))
+            elsewhere(lambda: Account.objects.create(name=f"carl {call}"))
 
         with before_each("refresh", bystander), transaction.atomic():
             with pytest.raises(IntegrityError), transaction.atomic():
                 Account.objects.create(name="ada")
             Account.objects.create(pk=far_key(), name="bob")
-        assert Account.objects.count() == 3
+        assert {each.name for each in Account.objects.all()} == {"ada", "bob", "carl 1", "carl 2"}
 
     def test_a_block_without_errors_asks_for_no_refresh(self) -> None:
         with before_each("refresh", lambda call: None) as calls, transaction.atomic():

@@ -103,6 +103,38 @@ def test_what_a_block_wrote_is_kept_when_a_later_write_finds_no_row(
 
 
 @committed
+@pytest.mark.parametrize("name", ["a", "d"], ids=["first batch", "last batch"])
+def test_a_value_freed_elsewhere_can_be_inserted_at_once(lagging, name):
+    NamedKey.objects.create(name=name, value="old")
+    lagging(lambda: NamedKey.objects.all().delete())
+    NamedKey.objects.bulk_create([NamedKey(name=n, value="new") for n in "abcd"], batch_size=2)
+    assert dict(NamedKey.objects.values_list("name", "value")) == dict.fromkeys("abcd", "new")
+
+
+@committed
+def test_a_value_that_is_still_taken_fails_its_statement_alone(lagging):
+    NamedKey.objects.create(name="taken")
+    lagging(lambda: NamedKey.objects.create(name="other"))
+    with transaction.atomic():
+        place = Place.objects.create(name="before")
+        with pytest.raises(IntegrityError), transaction.atomic():
+            NamedKey.objects.create(name="taken")
+        NamedKey.objects.create(name="after")
+    assert Place.objects.get() == place
+    assert {named.pk for named in NamedKey.objects.all()} == {"taken", "other", "after"}
+
+
+@committed
+def test_a_block_that_has_read_collides_with_the_rows_of_its_snapshot(lagging):
+    NamedKey.objects.create(name="k")
+    lagging(lambda: NamedKey.objects.all().delete())
+    with transaction.atomic():
+        assert NamedKey.objects.exists()
+        with pytest.raises(IntegrityError):
+            NamedKey.objects.create(name="k")
+
+
+@committed
 def test_a_block_that_changed_no_row_proposes_nothing(proposed: list[list[str]]) -> None:
     with transaction.atomic():
         assert NamedKey.objects.filter(pk="k").update(value="1") == 0

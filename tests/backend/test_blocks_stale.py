@@ -20,10 +20,15 @@ from tests.backend.block_support import (
     refreshing,
 )
 from tests.backend.helpers import far_key, raw
-from tests.backend.models import Account, Booking, Tag
+from tests.backend.models import Account, Booking, Reading, Tag
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+
+def keep_snapshot():
+    """After a query, a block confirms its failures only at commit."""
+    Reading.objects.exists()
 
 
 class TestStale(TransactionTestCase):
@@ -41,6 +46,7 @@ class TestStale(TransactionTestCase):
             ) as caught,
             transaction.atomic(),
         ):
+            keep_snapshot()
             Tag.objects.create(slug="mine")
             block()
         assert caught.value.log_index == refreshed[-1]
@@ -131,6 +137,7 @@ class TestStale(TransactionTestCase):
 
     def test_others_wrote_what_does_not_matter(self) -> None:
         with refreshing(lambda: create("carl")), transaction.atomic():
+            keep_snapshot()
             fails(lambda: create("ada"))
             create("bob")
             fails(lambda: create("bob"))
@@ -149,6 +156,7 @@ class TestLock(Refreshed):
         failing = "INSERT INTO backend_account VALUES (500, 'ada', 0)"
         for part, skip in (("INSERT INTO backend_account", 1), ("UPDATE", 1), (failing, 1)):
             with given_way_at(part, skip=skip) as met, transaction.atomic():
+                keep_snapshot()
                 create("bob")
                 raw("UPDATE backend_account SET balance = 3 WHERE name = 'bob'")
                 fails(lambda: raw(failing))
@@ -167,6 +175,7 @@ class TestLock(Refreshed):
             pytest.raises(TransactionConflict, match="did not get the local database"),
             transaction.atomic(),
         ):
+            keep_snapshot()
             create("bob")
             fails(lambda: create("bob"))
         del write_lock._try_begin

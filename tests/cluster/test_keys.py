@@ -147,6 +147,7 @@ def test_keys_left_to_sqlite_are_unique(shared: Cluster, workers: list[Worker]) 
     given = above.call("given", "first", 3)
     shared.assert_equal()
     given += below.call("raw", "behind it", 40)
+    shared.assert_equal()
     above.call("delete_items")  # No row shows any more that these have been used.
     given += above.call("given", "next", 100)
     assert max(Counter(given).values()) == 1

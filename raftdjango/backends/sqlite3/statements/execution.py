@@ -168,6 +168,7 @@ class Statements:
         if statement.kind is Kind.READ or statement.kind in _WRITES:
             self.replication.freshness.inside_block()
             block.statements += 1
+            block.has_read |= statement.kind is Kind.READ
         if self.replication.nested.active:
             self._in_test(statement)
             return
@@ -252,13 +253,15 @@ class Statements:
             except GaveWay:
                 continue
             except sqlite3.IntegrityError:
+                # The row in the way may have been deleted on another node.  A block that has read
+                # keeps its snapshot: a newer one might turn the error into a conflict.
+                if not (block.has_read or block.schema_changed) and self._catch_up():
+                    continue
                 self._accept_appeared(statement)
                 raise
             for conflict in block.appeared.values():
                 self._lose(conflict)
-            if self._may_be_behind(statement):
-                block.renewed = True
-                self.renew(self.replication.refresh)
+            if self._missed_its_row(statement) and self._catch_up():
                 continue
             if not claims or self._claim(claims) is not None:
                 return
@@ -286,17 +289,24 @@ class Statements:
         elif claimed.index:
             self.rerun(immediate=False)
 
-    def _may_be_behind(self, statement: Statement) -> bool:
-        """Whether a block's first write has found no row of the key that it names: it may be there by now.
-
-        Once is enough: the next view is newer than the block's beginning.
-        """
+    def _missed_its_row(self, statement: Statement) -> bool:
+        """Whether a block's first write has found no row of the key that it names: it may be there by now."""
         block = self.transaction.block
-        if statement.cursor.changed_rows or block.renewed or block.wrote or block.has_written:
-            return False
-        if not block.script.complete:
+        if statement.cursor.changed_rows or block.wrote or block.has_written:
             return False
         return names_keys(statement.sql)
+
+    def _catch_up(self) -> bool:
+        """Replay the block on the cluster's latest data; False if it has been, or cannot be.
+
+        Once is enough: that view is newer than the block's beginning.
+        """
+        block = self.transaction.block
+        if block.renewed or not block.script.complete or self.transaction.aborted is not None:
+            return False
+        block.renewed = True
+        self.renew(self.replication.refresh)
+        return True
 
     def _accept_appeared(self, statement: Statement) -> None:
         """The INSERT has run into a row that the block had looked for in vain; all else must be as it was."""

@@ -20,12 +20,10 @@ from raftdjango.backends.sqlite3.statements.blind import (
     numbers_in,
     storage_row,
 )
-from raftdjango.backends.sqlite3.statements.classify import Kind
 from raftdjango.backends.sqlite3.statements.facts import ANY_TABLE
 from raftdjango.backends.sqlite3.statements.keys import Keyless, Reservation
 from raftdjango.backends.sqlite3.statements.plans import InsertPlan, plan_of
 from raftdjango.backends.sqlite3.transactions.block import State
-from raftdjango.backends.sqlite3.transactions.script import Protection
 from raftdjango.writeset import Insert, Update, row_digest
 
 if TYPE_CHECKING:
@@ -95,10 +93,9 @@ class Waiting:
     def _may_begin(self) -> bool:
         """Whether the block's view is one that writes can be told from."""
         replication, transaction = self._replication, self._transaction
-        script = transaction.block.script
-        if not script.complete:
+        if not transaction.block.script.complete:
             return False
-        if any(isinstance(step, Protection) or step.kind is Kind.READ for step in script.steps):
+        if transaction.block.has_read:
             # What it has read has to hold when it begins to write.
             replication.statements.rerun(immediate=False)
         else:

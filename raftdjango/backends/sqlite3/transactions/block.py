@@ -59,7 +59,8 @@ class Block:
     schema_changed: bool = False
     """By statements of its own: others may not know its tables."""
     renewed: bool = False
-    """It went on at a view that was asked for: "no such row" is true of the cluster."""
+    """It went on at a view that was asked for: "no such row" and "value taken" are true of the cluster."""
+    has_read: bool = False
     wrote: bool = False
     """It may have changed rows in this run, though perhaps undone that."""
     has_written: bool = False

@@ -217,6 +217,11 @@ def test_a_float_cannot_be_a_parameter():
     assert not may_be_parameters((1, 1.5))
 
 
+def test_a_text_that_begins_with_a_million_digits_is_no_number():
+    """A pattern that backtracks over the digits would take hours."""
+    assert may_be_parameters(("1" * 10**6 + "x",))
+
+
 def test_results_are_named_by_their_rows_in_any_order():
     rows = [(1, "a"), (2, None), (1, "a")]
     assert rows_digest(rows) == rows_digest(rows[::-1])

@@ -72,6 +72,31 @@ class TestWaiting(TransactionTestCase):
             assert waiting() == 0
         assert Account.objects.count() == 51
 
+    def test_every_row_of_a_batch_is_checked(self):
+        raw(
+            "CREATE TABLE batch (id integer PRIMARY KEY, name text NOT NULL UNIQUE,"
+            " price decimal CHECK (price >= 0))"
+        )
+        self.addCleanup(raw, "DROP TABLE batch")
+
+        def insert(name, price):
+            rows = ", ".join(["(%s, %s, %s)"] * 3)
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    f'INSERT INTO "batch" ("name", "price", "id") VALUES {rows}',
+                    ("1", True, None, name, price, None, "last", float("nan"), None),
+                )
+
+        for wrong in ((None, 1), ("1", 1), (1, 1), ("x", "-0.5"), ("\ud800", 1)):
+            with transaction.atomic(), pytest.raises((IntegrityError, UnicodeEncodeError)):
+                insert(*wrong)
+        with entries() as found, transaction.atomic():
+            insert("é", "2.50")
+            assert waiting() == 3
+        stored = [("1", 1), ("é", 2.5), ("last", None)]
+        assert [each.row[1:] for each in found[-1].operations] == stored
+        assert raw("SELECT name, price FROM batch ORDER BY id") == stored
+
     def test_a_block_reads_its_writes_however_the_table_is_named(self) -> None:
         join = "SELECT slug FROM (SELECT slug, 7 AS balance FROM backend_tag) JOIN backend_account USING (balance)"
         raw(f"CREATE VIEW joined AS {join}")

@@ -206,4 +206,6 @@ def storage_parameters(params: Sequence[Any] | None) -> tuple[Any, ...]:
 
 def _adapt(value: Any) -> Any:
     value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
+    if type(value) is bool:
+        return int(value)
     return bytes(value) if isinstance(value, (bytearray, memoryview)) else value

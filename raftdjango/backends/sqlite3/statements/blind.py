@@ -67,7 +67,9 @@ def storage_row(values: Sequence[Any]) -> Row:
     return tuple(
         [
             value
-            if type(value) in _EXACT or (type(value) is int and INTEGER_MIN <= value <= INTEGER_MAX)
+            if type(value) in _EXACT
+            or (type(value) is int and INTEGER_MIN <= value <= INTEGER_MAX)
+            or (type(value) is float and value == value)
             else _storage(value)
             for value in values
         ]
@@ -96,10 +98,11 @@ def _storage(value: Any) -> Value:
 
 def numbers_in(row: Row, places: Sequence[int]) -> Row:
     """The row with numbers for the texts at these places that look like some."""
+    values = list(row)
     for at in places:
         if type(value := row[at]) is str and not is_exact(value):
-            row = (*row[:at], _number(value), *row[at + 1 :])
-    return row
+            values[at] = _number(value)
+    return tuple(values)
 
 
 @lru_cache(maxsize=10_000)

@@ -49,11 +49,11 @@ class Checks:
             f"INSERT INTO {quote(table.name)} VALUES ({', '.join('?' * len(table.columns))})"
         )
 
-    def allow(self, row: Row) -> bool:
-        """Whether SQLite takes the row."""
+    def allow(self, rows: Sequence[Row]) -> bool:
+        """Whether SQLite takes the rows."""
         try:
             self._copy.execute("BEGIN")
-            self._copy.execute(self._insert, row)
+            self._copy.executemany(self._insert, rows)
         except sqlite3.Error:
             return False
         finally:

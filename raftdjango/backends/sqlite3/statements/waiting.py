@@ -128,12 +128,10 @@ class Waiting:
         if table.name in block.keys_chosen:
             raise _Unsure  # Where there is no lease, only SQLite knows which key is next.
         given = storage_row(statement.params)
+        rows = _checked_rows(rules, [given[at::width] for at in order])
         taken: set[tuple[str, tuple[int, ...], Row]] = set()
-        rows = []
-        for ordered in zip(*[given[at::width] for at in order], strict=True):
-            row = numbers_in(ordered, rules.numeric)
-            self._check(rules, row)
-            for places, sql in rules.unique:
+        for places, sql in rules.unique:
+            for row in rows:
                 values = tuple([row[place] for place in places])
                 named = table.name, places, values
                 if None in values:
@@ -143,7 +141,6 @@ class Waiting:
                 if self._transaction.connection.execute(sql, values).fetchall():
                     raise _Unsure
                 taken.add(named)
-            rows.append(row)
         block.waiting_values |= taken
         block.waiting.extend([Insert(table, row) for row in rows])
         last: int | None = None
@@ -152,8 +149,8 @@ class Waiting:
             assert isinstance(value, int)
             last = block.waiting_keys[table.name] = value
         if plan.returning:
-            names = tuple([table.columns[place] for place in table.key])
-            keys = [table.key_of(row) for row in rows]
+            (key,) = table.key
+            names, keys = (table.columns[key],), [(row[key],) for row in rows]
             statement.cursor.answer_unexecuted(Unexecuted(len(rows), last, names), keys)
         else:
             statement.cursor.answer_unexecuted(Unexecuted(len(rows), last))
@@ -174,9 +171,8 @@ class Waiting:
             new[place] = None if parameter is None else params[parameter]
         for place, value in zip(plan.computed, found[0][width:], strict=True):
             new[place] = value
-        row = numbers_in(storage_row(new), rules.numeric)
+        (row,) = _checked_rows(rules, list(zip(storage_row(new))))
         changes = changes_between(old, row)
-        self._check(rules, row)
         named = spec.name, spec.table.key, spec.table.key_of(old)
         if named in block.waiting_values:
             raise _Unsure  # It is not as the view has it any more.
@@ -186,14 +182,22 @@ class Waiting:
         block.waiting.append(Update(spec.table, named[2], row_digest(old), changes))
         statement.cursor.answer_unexecuted(Unexecuted(1))
 
-    def _check(self, rules: Rules, row: Row) -> None:
-        """Make sure that the table takes the row, unique values aside."""
-        if None in [row[place] for place in rules.required]:
+
+def _checked_rows(rules: Rules, columns: list[Row]) -> list[Row]:
+    """The rows of these columns; `_Unsure` unless the table takes them all, unique values aside."""
+    for place in rules.required:
+        if None in columns[place]:
             raise _Unsure
-        for place in rules.texts:
-            if type(value := row[place]) in _NUMBERS:
+    for place in rules.numeric:
+        if str in map(type, column := columns[place]):
+            columns[place] = numbers_in(column, range(len(column)))
+    for place in rules.texts:
+        for value in columns[place]:
+            if type(value) in _NUMBERS:
                 raise _Unsure  # Constraints are of the texts that SQLite makes of them.
-            if isinstance(value, str) and not value.isascii():
+            if type(value) is str and not value.isascii():
                 value.encode()  # SQLite takes no lone surrogates.
-        if rules.checks is not None and not rules.checks.allow(row):
-            raise _Unsure
+    rows = list(zip(*columns, strict=True))
+    if rules.checks is not None and not rules.checks.allow(rows):
+        raise _Unsure
+    return rows

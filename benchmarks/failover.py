@@ -1,0 +1,57 @@
+"""`python -m benchmarks.failover`: how long writers wait when the leader's process is killed.
+
+In each round a writer on each follower creates rows while the leader is killed; then it is started again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import math
+import tempfile
+import threading
+from pathlib import Path
+from statistics import median
+
+from benchmarks.processes import wait_until
+from benchmarks.run import Writers
+from benchmarks.systems import RaftDjango
+
+WRITING_S, KILL_AFTER_S = 1.5, 0.75
+
+
+def longest_wait_s(cluster: RaftDjango) -> float:
+    """Kill the leader once; the longest time that a write on another node took."""
+    leader = cluster.node_of("leader", 0)
+    writers = Writers(cluster, [("create", node) for node in range(3) if node != leader], WRITING_S)
+    process = cluster.processes[f"raftnode {leader + 1}"]
+    threading.Timer(KILL_AFTER_S, process.kill).start()
+    reports = writers.run()
+    process.wait()
+    written = cluster.status((leader + 1) % 3)["commit_index"]
+    cluster.run(leader)
+    wait_until(
+        lambda: cluster.status(leader).get("applied_index", 0) >= written,
+        "the killed node's return",
+    )
+    return float(max(max(report["latencies_s"]) for report in reports))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.failover", description=__doc__)
+    parser.add_argument("--kills", type=int, default=100)
+    options = parser.parse_args()
+    with contextlib.ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
+        cluster = RaftDjango(Path(folder))
+        stack.callback(cluster.stop)
+        cluster.start()
+        waits = sorted(longest_wait_s(cluster) for _ in range(options.kills))
+    p90, p99 = (waits[math.ceil(part * len(waits)) - 1] for part in (0.9, 0.99))
+    figures = " | ".join(f"{seconds:.2f}" for seconds in (median(waits), p90, p99, waits[-1]))
+    print("| kills | median, s | p90 | p99 | longest |\n|---|---|---|---|---|")
+    print(f"| {len(waits)} | {figures} |")
+
+
+if __name__ == "__main__":
+    main()

@@ -135,6 +135,18 @@ def test_a_block_that_has_read_collides_with_the_rows_of_its_snapshot(lagging):
 
 
 @committed
+def test_a_failed_constraint_does_not_replay_a_write_whose_result_would_differ():
+    """As with `db_default=Now()`."""
+    NamedKey.objects.create(name="k")
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("UPDATE backend_namedkey SET value = hex(randomblob(8)) RETURNING value")
+        (value,) = cursor.fetchone()
+        with pytest.raises(IntegrityError), transaction.atomic():
+            NamedKey.objects.create(name="k")
+    assert NamedKey.objects.get().value == value
+
+
+@committed
 def test_a_block_that_changed_no_row_proposes_nothing(proposed: list[list[str]]) -> None:
     with transaction.atomic():
         assert NamedKey.objects.filter(pk="k").update(value="1") == 0

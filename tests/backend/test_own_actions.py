@@ -85,7 +85,7 @@ class TestSelfReference(TransactionTestCase):
             "INSERT INTO own0 VALUES (5, 5)",
             "INSERT INTO own1 VALUES (1)",
         )
-        with refreshing(lambda: raw("INSERT INTO own1 VALUES (NULL)")), transaction.atomic():
+        with refreshing(lambda: raw("INSERT INTO own1 VALUES (2)")), transaction.atomic():
             raw("UPDATE own0 SET id = 15 WHERE id = 5")
             with pytest.raises(IntegrityError), transaction.atomic():
                 raw("INSERT INTO own1 VALUES (1)")

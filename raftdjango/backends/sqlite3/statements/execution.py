@@ -179,10 +179,14 @@ class Statements:
         ):
             self._remember(statement)
             return
+        # A replay may change the results of queries and executed writes, and turn an error into a conflict.
+        may_catch_up = not block.has_read and (
+            self.transaction.state is State.READING or block.statements == 1
+        )
         if block.waiting and not self._is_beside_waiting(statement):
             self.rerun()
         try:
-            self._until_done(statement)
+            self._until_done(statement, may_catch_up=may_catch_up)
         except _NO_ANSWERS:
             raise
         except Exception as error:
@@ -232,7 +236,7 @@ class Statements:
         if self.transaction.state is State.READING:
             self._remember(statement)  # to be run again when it takes the write lock
 
-    def _until_done(self, statement: Statement) -> None:
+    def _until_done(self, statement: Statement, *, may_catch_up: bool) -> None:
         """Execute it to its end, on rows that no other block works on, however often that takes."""
         transaction, block = self.transaction, self.transaction.block
         block.inserting = is_insert(statement.sql)
@@ -253,9 +257,8 @@ class Statements:
             except GaveWay:
                 continue
             except sqlite3.IntegrityError:
-                # The row in the way may have been deleted on another node.  A block that has read
-                # keeps its snapshot: a newer one might turn the error into a conflict.
-                if not (block.has_read or block.schema_changed) and self._catch_up():
+                # The row in the way may have been deleted on another node.
+                if may_catch_up and self._catch_up():
                     continue
                 self._accept_appeared(statement)
                 raise

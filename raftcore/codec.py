@@ -10,7 +10,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields
-from operator import gt
+from itertools import compress
+from operator import attrgetter, gt
 from typing import Any, TypeVar, get_args
 
 from google.protobuf.message import DecodeError
@@ -27,6 +28,7 @@ from raftcore.types import (
     Membership,
     NodeId,
     SnapshotMeta,
+    columns,
 )
 
 NUMBER_MAX = 2**63 - 1
@@ -34,6 +36,7 @@ NUMBER_MAX = 2**63 - 1
 
 _KINDS = {kind.value: kind for kind in EntryKind}
 _KNOWN_KINDS = frozenset(_KINDS)
+_APPEND_NUMBERS = attrgetter("term", "prev_log_index", "prev_log_term", "leader_commit", "session")
 _Parsed = TypeVar("_Parsed", bound=ProtobufMessage)
 
 
@@ -64,7 +67,7 @@ def encode_message(message: m.Message) -> bytes:
     if isinstance(message, m.Snapshot):
         return pb.Message(snapshot=_snapshot_out(message)).SerializeToString()
     kind = _PLAIN[type(message)]
-    body: dict[str, Any] = {kind.body: kind.schema(**_fields(message))}
+    body: dict[str, Any] = {kind.body: dict(zip(kind.names, kind.values(message), strict=True))}
     return pb.Message(**body).SerializeToString()
 
 
@@ -78,8 +81,13 @@ def decode_message(data: bytes) -> m.Message:
         return _append_entries_in(parsed.append_entries)
     if body == "snapshot":
         return _snapshot_in(parsed.snapshot)
-    kind, values = _PLAIN_BY_BODY[body], getattr(parsed, body)
-    return kind.message(*[read(getattr(values, name)) for name, read in kind.fields])
+    kind = _PLAIN_BY_BODY[body]
+    values = kind.values(getattr(parsed, body))
+    if max(compress(values, kind.numbers)) > NUMBER_MAX:
+        raise Malformed("a number out of range")
+    for node_id in compress(values, kind.node_ids):
+        _node_id(node_id)
+    return kind.message(*values)
 
 
 def _membership_out(membership: Membership) -> pb.Membership:
@@ -142,63 +150,52 @@ def _snapshot_meta_in(parsed: pb.SnapshotMeta) -> SnapshotMeta:
     )
 
 
-def _append_entries_out(message: m.AppendEntries) -> pb.AppendEntries:
-    entries = message.entries
-    return pb.AppendEntries(
-        term=message.term,
-        leader=message.leader,
-        prev_log_index=message.prev_log_index,
-        prev_log_term=message.prev_log_term,
-        leader_commit=message.leader_commit,
-        session=message.session,
-        terms=[entry.term for entry in entries],
-        times_ms=[entry.time_ms for entry in entries],
-        kinds=bytes([entry.kind for entry in entries]),
-        data=[entry.data for entry in entries],
-    )
-
-
-def _fields(message: m.Message) -> dict[str, Any]:
-    return {name: getattr(message, name) for name in message.__slots__}
+def _append_entries_out(message: m.AppendEntries) -> dict[str, Any]:
+    terms, kinds, times_ms, data = columns(message.entries)
+    return {
+        "term": message.term,
+        "leader": message.leader,
+        "prev_log_index": message.prev_log_index,
+        "prev_log_term": message.prev_log_term,
+        "leader_commit": message.leader_commit,
+        "session": message.session,
+        "terms": terms,
+        "times_ms": times_ms,
+        "kinds": kinds,
+        "data": data,
+    }
 
 
 def _append_entries_in(parsed: pb.AppendEntries) -> m.AppendEntries:
-    prev, terms, times = _number(parsed.prev_log_index), parsed.terms, parsed.times_ms
+    term, prev, prev_term, commit, session = numbers = _APPEND_NUMBERS(parsed)
+    _number(max(numbers))
+    # Lists: iterating over a repeated field ends with an exception, which is slow.
+    terms, kinds, times, data = parsed.terms[:], parsed.kinds, parsed.times_ms[:], parsed.data[:]
     count = len(terms)
-    if not len(times) == len(parsed.kinds) == len(parsed.data) == count:
+    if not len(times) == len(kinds) == len(data) == count:
         raise Malformed("entries whose columns differ in length")
-    last_term = _number(parsed.prev_log_term)
     if count:
-        if any(map(gt, (last_term, *terms), terms)):
+        if any(map(gt, (prev_term, *terms), terms)):
             raise Malformed("entries whose terms decrease")
-        last_term = terms[-1]
         if terms[0] == 0 or max(times) > NUMBER_MAX or prev + count > NUMBER_MAX:
             raise Malformed("an entry with a number out of range")
-        if not _KNOWN_KINDS.issuperset(parsed.kinds):
+        if not _KNOWN_KINDS.issuperset(kinds):
             raise Malformed("an entry of no known kind")
-        _check_memberships(parsed)
-    if prev == 0 and parsed.prev_log_term:
+        if EntryKind.MEMBERSHIP in kinds:
+            _check_memberships(kinds, data)
+    if prev == 0 and prev_term:
         raise Malformed("a term before the first entry")
-    if last_term > _number(parsed.term):
+    if (terms[-1] if count else prev_term) > term:
         raise Malformed("an entry of a later term than its leader's")
-    kinds = map(_KINDS.__getitem__, parsed.kinds)
     indexes = range(prev + 1, prev + count + 1)
-    return m.AppendEntries(
-        term=parsed.term,
-        leader=_node_id(parsed.leader),
-        prev_log_index=prev,
-        prev_log_term=_number(parsed.prev_log_term),
-        entries=tuple(map(Entry, indexes, terms, kinds, times, parsed.data)),
-        leader_commit=_number(parsed.leader_commit),
-        session=_number(parsed.session),
-    )
+    entries = tuple(map(Entry, indexes, terms, map(_KINDS.__getitem__, kinds), times, data))
+    return m.AppendEntries(term, _node_id(parsed.leader), prev, prev_term, entries, commit, session)
 
 
-def _check_memberships(parsed: pb.AppendEntries) -> None:
-    if EntryKind.MEMBERSHIP in parsed.kinds:
-        for kind, data in zip(parsed.kinds, parsed.data, strict=True):
-            if kind == EntryKind.MEMBERSHIP:
-                decode_membership(data)
+def _check_memberships(kinds: bytes, data: Iterable[bytes]) -> None:
+    for kind, each in zip(kinds, data, strict=True):
+        if kind == EntryKind.MEMBERSHIP:
+            decode_membership(each)
 
 
 def _snapshot_out(message: m.Snapshot) -> pb.Snapshot:
@@ -251,19 +248,25 @@ class _Plain:
     """A message whose fields stand one by one in its schema, under the same names."""
 
     message: Callable[..., m.Message]
-    schema: Callable[..., ProtobufMessage]
     body: str
-    fields: tuple[tuple[str, Callable[[Any], Any]], ...]
+    names: tuple[str, ...]
+    values: Callable[[object], tuple[Any, ...]]
+    """Reads them from a message or from its protobuf."""
+    numbers: tuple[bool, ...]
+    node_ids: tuple[bool, ...]
+    """Which of them are such; the others are booleans."""
 
     @classmethod
     def of(cls, kind: type[m.Message]) -> _Plain:
-        readers: dict[str, Callable[[Any], Any]]
-        readers = {"int": _number, "NodeId": _node_id, "bool": bool}
+        names = tuple(field.name for field in fields(kind))
+        types = [str(field.type) for field in fields(kind)]
         return cls(
             kind,
-            getattr(pb, kind.__name__),
             re.sub(r"(?<!^)(?=[A-Z])", "_", kind.__name__).lower(),
-            tuple((field.name, readers[str(field.type)]) for field in fields(kind)),
+            names,
+            attrgetter(*names),
+            tuple(each == "int" for each in types),
+            tuple(each == "NodeId" for each in types),
         )
 
 

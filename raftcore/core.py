@@ -230,17 +230,20 @@ class RaftCore:
     def next_timer(self) -> int | None:
         """When to call `handle_timer`, unless another input comes first."""
         node = self._node
-        due: list[int | None]
-        if node.leading is None:
-            due = [node.election_due_ms, node.resend_due_ms, reads.next_timer(node)]
+        leading = node.leading
+        if leading is None:
+            due = node.election_due_ms, node.resend_due_ms, reads.next_timer(node)
         else:
-            handing_over = node.leading.transfer
-            due = [
-                node.leading.heartbeat_due_ms if node.leading.progress else None,
-                handing_over.deadline_ms if handing_over else None,
-                node.leading.gathered_due_ms,
-            ]
-        return min([at_ms for at_ms in due if at_ms is not None], default=None)
+            due = (
+                leading.heartbeat_due_ms if leading.progress else None,
+                leading.transfer.deadline_ms if leading.transfer else None,
+                leading.gathered_due_ms,
+            )
+        first_ms = None
+        for at_ms in due:
+            if at_ms is not None and (first_ms is None or at_ms < first_ms):
+                first_ms = at_ms
+        return first_ms
 
     def handle_timer(self, now_ms: int) -> None:
         """Do what is due.  Harmless at any time."""
@@ -368,16 +371,23 @@ class RaftCore:
     def take_effects(self) -> list[Effect]:
         """All effects of the inputs so far, in order."""
         node = self._node
-        authority.serve_reads(node)
-        reconfiguration.follow_up(node)
-        leader.replicate(node)
-        compaction.ask(node)
-        effects: list[Effect] = [*node.compaction.take(), *node.take_writes()]
-        effects.extend(node.outbox.take(node.log.writes))
-        if node.leading is not None:
-            effects.extend(node.leading.take_snapshots())
-        effects.extend(node.applying.take(node.log, node.config.apply_bytes_max))
-        effects.extend(node.reads.take(node.applying.applied_index))
+        leading, has_reads = node.leading, node.reads.active or node.reads.refused
+        if has_reads:
+            authority.serve_reads(node)
+        if leading is not None:
+            reconfiguration.follow_up(node)
+            leader.replicate(node)
+        if node.config.snapshot_log_bytes:
+            compaction.ask(node)
+        effects: list[Effect] = [*node.compaction.take()] if node.compaction.effects else []
+        effects += node.take_writes()
+        effects += node.outbox.take(node.log.writes)
+        if node.leading is not None and node.leading.snapshots:
+            effects += node.leading.take_snapshots()
+        if node.applying.offered_index < node.log.commit_index:
+            effects += node.applying.take(node.log, node.config.apply_bytes_max)
+        if has_reads:
+            effects += node.reads.take(node.applying.applied_index)
         node.log.trim(node.applying.offered_index)
         now = (node.role, node.current_term, node.leader)
         if now != self._reported:
@@ -386,7 +396,8 @@ class RaftCore:
         return effects
 
     def _advance(self, now_ms: int) -> None:
-        _check_time(now_ms)
+        if type(now_ms) is not int:
+            _check_time(now_ms)
         # Time must not run backwards: stamps of entries depend on it.
         if now_ms > self._node.now_ms:
             self._node.now_ms = now_ms

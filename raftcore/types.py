@@ -7,8 +7,10 @@ Raft paper (Ongaro and Ousterhout, 2014).
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
+from operator import attrgetter
 
 NodeId = str
 """A member's name, unique for the life of the cluster and never reused (thesis §4.1)."""
@@ -59,6 +61,27 @@ class Entry:
     time_ms: int
     """Cluster time stamped by the leader: never decreases along the log, never a wall clock."""
     data: bytes
+
+
+_COLUMNS = attrgetter("term", "kind", "time_ms", "data")
+
+
+def columns(
+    entries: Sequence[Entry],
+) -> tuple[Sequence[int], bytes, Sequence[int], Sequence[bytes]]:
+    """Terms, kinds, times and data, as messages and the log hold them."""
+    if not entries:
+        return (), b"", (), ()
+    terms, kinds, times_ms, data = zip(*map(_COLUMNS, entries), strict=True)
+    return terms, bytes(kinds), times_ms, data
+
+
+def data_bytes(entries: Iterable[Entry]) -> int:
+    """How many bytes of data the entries have."""
+    size = 0
+    for entry in entries:
+        size += len(entry.data)
+    return size
 
 
 @dataclass(frozen=True, slots=True)

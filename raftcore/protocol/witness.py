@@ -41,8 +41,9 @@ def keeps(node: Node, entries: tuple[Entry, ...]) -> tuple[Entry, ...] | None:
     """
     if node.config.witness:
         return without_data(entries)
-    if any(entry.kind is EntryKind.WITNESSED for entry in entries):
-        return None
+    for entry in entries:
+        if entry.kind is EntryKind.WITNESSED:
+            return None
     return entries
 
 

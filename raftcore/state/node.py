@@ -76,6 +76,7 @@ class Node:
         "leader",
         "leading",
         "log",
+        "node_id",
         "now_ms",
         "offers",
         "outbox",
@@ -109,6 +110,7 @@ class Node:
                 f"{hard_state.current_term}: the vote of that term is lost."
             )
         self.config = config
+        self.node_id = config.node_id
         self.log = log
         self.rng = rng
         self.now_ms = now_ms
@@ -152,10 +154,6 @@ class Node:
         reset this."""
         self.postponed = False
         """The election was delayed once already because this node had been suspended."""
-
-    @property
-    def node_id(self) -> NodeId:
-        return self.config.node_id
 
     @property
     def membership(self) -> Membership:

@@ -77,7 +77,8 @@ class LogIndex:
 
         What was compacted of them is left out.
         """
-        self._cut_frames(bisect_left(self._frame_first, first), len(self._frame_first))
+        if self._frame_first and first <= self._frame_first[-1]:
+            self._cut_frames(bisect_left(self._frame_first, first), len(self._frame_first))
         if (compacted := self.first_index - first) > 0:
             first, terms, kinds = self.first_index, terms[compacted:], kinds[compacted:]
         position = first - self.first_index

@@ -8,7 +8,7 @@ from itertools import count, islice
 from google.protobuf.message import DecodeError
 
 from raftcore.storage import record_pb2
-from raftcore.types import Entry, EntryKind, HardState
+from raftcore.types import Entry, EntryKind, HardState, columns
 
 _KINDS = {int(kind): kind for kind in EntryKind}
 _KNOWN_KINDS = bytes(_KINDS)
@@ -24,13 +24,14 @@ def encode_record(hard_state: HardState | None, entries: Sequence[Entry]) -> lis
     Long data is a separate piece: the serializer would copy it more than once, and hold Python's
     interpreter lock meanwhile.
     """
-    large = any(len(entry.data) >= LARGE_BYTES for entry in entries)
+    terms, kinds, times_ms, data = columns(entries)
+    large = max(map(len, data), default=0) >= LARGE_BYTES
     record = record_pb2.Record(
         first_index=entries[0].index if entries else 0,
-        terms=[entry.term for entry in entries],
-        times_ms=[entry.time_ms for entry in entries],
-        kinds=bytes([entry.kind for entry in entries]),
-        data=() if large else [entry.data for entry in entries],
+        terms=terms,
+        times_ms=times_ms,
+        kinds=kinds,
+        data=() if large else data,
     )
     if hard_state is not None:
         record.hard_state.CopyFrom(hard_state_out(hard_state))

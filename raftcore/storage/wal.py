@@ -45,7 +45,7 @@ from raftcore.storage.segment import (
     read_frame,
 )
 from raftcore.storage.segment_folder import SegmentFolder
-from raftcore.types import Entry, HardState, SnapshotMeta
+from raftcore.types import Entry, HardState, SnapshotMeta, columns
 
 SEGMENT_BYTES = 16 << 20
 FRAME_DATA_BYTES_MAX = 4 << 20
@@ -209,11 +209,8 @@ class WriteAheadLog:
                 first = check_contiguous(entries, self._index.first_index, self._index.last_index)
                 if first <= self._last_framed:
                     self._replacing = self._index.first_segment(first, self._last_framed)
-                self._index.replace_from(
-                    first,
-                    [entry.term for entry in entries],
-                    bytes([entry.kind for entry in entries]),
-                )
+                terms, kinds, _, _ = columns(entries)
+                self._index.replace_from(first, terms, kinds)
                 if self._pending and first <= self._pending[-1].index:
                     self._pending = [entry for entry in self._pending if entry.index < first]
                 self._pending.extend(entries)
@@ -224,11 +221,12 @@ class WriteAheadLog:
     def sync(self) -> None:
         """Make all that was appended durable; `LogFailed` is final."""
         self._check_alive()
-        if not self._pending and not self._hard_state_pending:
-            return
-        with self._final("writing"):
+        try:
             while self._pending or self._hard_state_pending:
-                self._write_frame(_head_within(self._pending, FRAME_DATA_BYTES_MAX))
+                self._write_frame(within_bytes(self._pending, FRAME_DATA_BYTES_MAX))
+        except OSError:
+            with self._final("writing"):
+                raise
 
     def has_room(self, data_bytes: int) -> bool:
         """Whether the segment has room for so much more data; for the writer."""
@@ -394,8 +392,3 @@ def _adjacent(spans: Sequence[Span]) -> Iterator[list[Span]]:
         run.append(span)
     if run:
         yield run
-
-
-def _head_within(entries: Sequence[Entry], bytes_max: int) -> Sequence[Entry]:
-    taken = within_bytes(entries, bytes_max)
-    return entries if len(taken) == len(entries) else taken

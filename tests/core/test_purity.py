@@ -23,6 +23,7 @@ ALLOWED = {
     "dataclasses",
     "enum",
     "google",
+    "itertools",
     "json",
     "operator",
     "raftcore",

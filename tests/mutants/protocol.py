@@ -40,8 +40,8 @@ TESTED = (
         0,
         "a membership comes in unread",
         "codec.py",
-        "            if kind == EntryKind.MEMBERSHIP:\n",
-        "            if kind == EntryKind.NOOP:\n",
+        "        if kind == EntryKind.MEMBERSHIP:\n",
+        "        if kind == EntryKind.NOOP:\n",
         "core/test_codec.py",
     ),
 )

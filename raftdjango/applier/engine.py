@@ -28,7 +28,7 @@ from raftdjango.applier.faults import (
     is_wrong_index,
 )
 from raftdjango.applier.foresight import foresee
-from raftdjango.applier.groups import groups, has_staged_rows, light_bounds, light_group
+from raftdjango.applier.groups import LIGHT_VALUE_BYTES_MAX, groups, has_staged_rows, light_group
 from raftdjango.applier.keys import after_statements, keys_followed
 from raftdjango.applier.lock import Lock
 from raftdjango.applier.operations import SCHEMA, Operations
@@ -196,15 +196,21 @@ class Applier:
         group = light_group(entries, self._operations)
         if group is None:
             return None
+        # SQLite raises an error rather than touch what is longer.
+        longest = self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, LIGHT_VALUE_BYTES_MAX)
+        self._operations.bounded = True
         try:
-            self._let_checkpoint(allowed=False)
-            self._switch_foreign_keys(on=False)
-            with light_bounds(self._connection, self._operations):
-                return self._commit(group) if self._lock.try_begin() else None
+            if self._may_checkpoint or self._foreign_keys is not False:
+                self._let_checkpoint(allowed=False)
+                self._switch_foreign_keys(on=False)
+            return self._commit(group) if self._lock.try_begin() else None
         except (sqlite3.Error, MemoryError) as error:
             if is_too_long(error):
                 return None
             raise environment_fault(error, f"after entry {self._state.applied_index}") from error
+        finally:
+            self._operations.bounded = False
+            self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, longest)
 
     def foresee(self, entries: Sequence[LogEntry]) -> list[Applied]:
         """The leases of keys among entries that follow the applied index, as they will be applied.
@@ -310,7 +316,6 @@ class Applier:
             self.on_foreign_write()
             self._schema.refresh()
         self._next_state = self._state
-        self._forget_pending()
         following = self._state.applied_index
         done = []
         for entry, command in group:
@@ -419,31 +424,33 @@ class Applier:
     def _change(self, entry: LogEntry, body: WriteSet) -> Verdict:
         if body.fence:
             commands.check_fence(self._cursor, body.fence)
-        statements = [each for each in body.operations if type(each) is Statement]
+        statements = Statement in map(type, body.operations)
         # One statement alone means the same on any schema.  What several mean together does not: to
         # rebuild a table is to drop the columns that were added since.
-        alone = len(statements) == len(body.operations) == 1 and body.reads is None
+        alone = statements and len(body.operations) == 1 and body.reads is None
         if not alone and body.schema_version != self._next_state.schema_version:
             return _SCHEMA_CONFLICT
         if body.reads is not None:
             reads.check(self._connection, self._changes, body.reads)
         if statements:
-            verdict = self._run_whole(entry, body, statements)
+            verdict = self._run_whole(entry, body, statements=True)
             self._changes.schema_changed()
             return verdict
-        one_step = self._operations.is_one_step(body)
-        verdict = self._operations.run(body) if one_step else self._run_whole(entry, body, [])
-        self._changes.note(self._operations.changed, entry.index)
-        self.given_keys.update(dict.fromkeys(self._operations.given_keys, entry.index))
+        operations = self._operations
+        if operations.is_one_step(body):
+            verdict = operations.run(body)
+        else:
+            verdict = self._run_whole(entry, body, statements=False)
+        self._changes.note(operations.changed, entry.index)
+        for name in operations.given_keys:
+            self.given_keys[name] = entry.index
         return verdict
 
-    def _run_whole(
-        self, entry: LogEntry, write_set: WriteSet, statements: list[Statement]
-    ) -> Verdict:
+    def _run_whole(self, entry: LogEntry, write_set: WriteSet, *, statements: bool) -> Verdict:
         """All of a write-set, or nothing and `Rejected`."""
         self._cursor.execute(f"SAVEPOINT {_ENTRY}")
         try:
-            verdict = self._run(write_set, statements)
+            verdict = self._run(write_set, statements=statements)
         except Rejected:
             if statements:
                 self._schema.forget()
@@ -454,7 +461,7 @@ class Applier:
             self._next_state = replace(self._next_state, schema_version=entry.index)
         return verdict
 
-    def _run(self, write_set: WriteSet, statements: list[Statement]) -> Verdict:
+    def _run(self, write_set: WriteSet, *, statements: bool) -> Verdict:
         if self._foreign_keys is False:
             verdict = self._operations.run(write_set)
         else:

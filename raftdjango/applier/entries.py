@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
     from raftdjango.writeset import Verdict
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class LogEntry:
     """A committed entry, as the applier needs it."""
 
@@ -21,7 +22,7 @@ class LogEntry:
     """None: an entry of the protocol's own; only its place counts."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Applied:
     """What became of one entry."""
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import contextmanager
+from math import inf
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.faults import EnvironmentFault, Rejected
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
 
     from raftdjango.applier.entries import LogEntry
     from raftdjango.applier.operations import Operations
+    from raftdjango.applier.plans import Plan
     from raftdjango.writeset import Command, Operation
 
     Group = list[tuple[LogEntry, Command | None]]
@@ -54,17 +54,14 @@ def groups(entries: Sequence[LogEntry]) -> Iterator[tuple[Group, bool | None]]:
                 yield group, None
             raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {error}") from error
         body = command.body if command is not None else None
-        if isinstance(body, Restore | Compare):
+        if type(body) is WriteSet:
+            is_alone = body.foreign_keys_off or Statement in map(type, body.operations)
+        else:
+            is_alone = isinstance(body, Restore | Compare)
+        if is_alone:
             if group:
                 yield group, None
-            yield [(entry, command)], False
-            group = []
-        elif isinstance(body, WriteSet) and (
-            body.foreign_keys_off or Statement in map(type, body.operations)
-        ):
-            if group:
-                yield group, None
-            yield [(entry, command)], not body.foreign_keys_off
+            yield [(entry, command)], isinstance(body, WriteSet) and not body.foreign_keys_off
             group = []
         else:
             group.append((entry, command))
@@ -85,10 +82,10 @@ def light_group(entries: Sequence[LogEntry], operations: Operations) -> Group | 
 
     It is not where old outcomes are pruned, the schema is to be read anew, triggers fire, or keys are
     removed: SQLite looks for children of a key in whatever way it finds.  How long rows are that exist
-    already turns out only when they are met: see `light_bounds`.
+    already turns out only when they are met: see `LIGHT_VALUE_BYTES_MAX`.
     """
     light: Group = []
-    rows = 0
+    rows = 0.0
     try:
         for group, foreign_keys in groups(entries):
             if foreign_keys is not None:
@@ -96,65 +93,45 @@ def light_group(entries: Sequence[LogEntry], operations: Operations) -> Group | 
             light = group
         for entry, command in light:
             body = None if command is None else command.body
-            if entry.index % PRUNE_EVERY == 0 or isinstance(body, (Stage, Unstage)):
+            if entry.index % PRUNE_EVERY == 0:
                 return None
-            if not isinstance(body, WriteSet):
-                continue
-            if not operations.knows_schema or _is_unbounded(body):
+            if type(body) is WriteSet:
+                rows += _rows_of(body, operations)
+            elif isinstance(body, Stage | Unstage):
                 return None
-            rows += sum(map(_row_count, body.operations))
             if rows > LIGHT_ROWS_MAX:
-                return None
-            if any(_is_more(each, operations) for each in body.operations):
                 return None
     except (EnvironmentFault, Rejected):
         return None  # As the full way will say.
     return light or None
 
 
-@contextmanager
-def light_bounds(connection: sqlite3.Connection, operations: Operations) -> Iterator[None]:
-    """Have SQLite raise an error (`is_too_long`) rather than touch what is longer than light."""
-    before = connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, LIGHT_VALUE_BYTES_MAX)
-    operations.bounded = True
-    try:
-        yield
-    finally:
-        operations.bounded = False
-        connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, before)
-
-
-def _is_unbounded(write_set: WriteSet) -> bool:
-    """Whether tables are compared, or queries repeated: how much work that is cannot be known."""
+def _rows_of(write_set: WriteSet, operations: Operations) -> float:
+    """How many rows it writes or certifies at most; infinite where that cannot be known."""
     reads = write_set.reads
     if reads is not None and (reads.queries or len(reads.tables) > LIGHT_ROWS_MAX):
-        return True
-    return bool(write_set.expected_digest)
-
-
-def _row_count(operation: Operation) -> int:
-    return len(operation.keys) if isinstance(operation, (BlindUpdate, BlindDelete)) else 1
-
-
-def _is_more(operation: Operation, operations: Operations) -> bool:
-    """Whether it may come to more than its own rows."""
-    if isinstance(operation, (Statement, ValidatedRead)):
-        return False
-    if isinstance(operation, (ChangeWhere, InsertStaged)):
-        return True
-    return operations.plan(operation.table).has_triggers or _removes_keys(operation, operations)
-
-
-def _removes_keys(operation: Operation, operations: Operations) -> bool:
-    """Whether rows that others may refer to lose a key."""
-    if isinstance(operation, (Delete, BlindDelete)):
-        return bool(operations.plan(operation.table).incoming)
-    if isinstance(operation, (Update, BlindUpdate)):
+        return inf
+    rows = len(write_set.operations)
+    if write_set.expected_digest or rows > LIGHT_ROWS_MAX or not operations.knows_schema:
+        return inf
+    for operation in write_set.operations:
+        if isinstance(operation, (Statement, ChangeWhere, InsertStaged)):
+            return inf
+        if isinstance(operation, ValidatedRead):
+            continue
         plan = operations.plan(operation.table)
-        own = len(
-            plan.table.columns
-        )  # Behind them are generated columns: anything may change those.
-        changed = {place for place, _ in operation.changes} if plan.incoming else ()
+        if plan.has_triggers or (plan.incoming and _removes_keys(operation, plan)):
+            return inf
+        if isinstance(operation, (BlindUpdate, BlindDelete)):
+            rows += len(operation.keys) - 1
+    return rows
+
+
+def _removes_keys(operation: Operation, plan: Plan) -> bool:
+    """Whether rows that others may refer to lose a key."""
+    if isinstance(operation, (Update, BlindUpdate)):
+        own = len(plan.table.columns)  # Anything may change the generated columns behind them.
+        changed = {place for place, _ in operation.changes}
         keys = (place for link in plan.incoming for place in link.positions)
         return any(place in changed or place >= own for place in keys)
-    return False
+    return isinstance(operation, (Delete, BlindDelete))

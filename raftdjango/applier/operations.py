@@ -12,7 +12,7 @@ from raftdjango.applier import staging
 from raftdjango.applier.actions import check_restrictions, delete_with_actions, update_with_actions
 from raftdjango.applier.faults import Rejected, is_same_everywhere, is_too_long, message_of
 from raftdjango.applier.keys import check_unused, choose, highest_key, lease_used
-from raftdjango.applier.plans import Plan
+from raftdjango.applier.plans import InsertPlan, Plan
 from raftdjango.applier.references import MESSAGE, References, sort_key
 from raftdjango.applier.schema import ACTIONS, Schema
 from raftdjango.writeset import (
@@ -72,7 +72,7 @@ class Operations:
         self._cursor.row_factory = None
         self._schema = schema
         self._run_statement = run_statement
-        self._plans: dict[Table, Plan] = {}
+        self._plans: dict[str, Plan] = {}
         self._generation = -1
         self.references = References()
         self.row_count = 0
@@ -104,7 +104,7 @@ class Operations:
 
     def run(self, write_set: WriteSet) -> Verdict:
         """Make all changes and check all foreign keys; the verdict, or `Rejected`."""
-        self.references.clear()
+        self.references.touched.clear()
         self.row_count, self.rows = 0, []
         self.changed.clear()
         self.given_keys.clear()
@@ -120,7 +120,8 @@ class Operations:
             try:
                 method, end = self._methods[kind], position + 1
                 if kind is Insert or kind is BlindInsert:
-                    end = _end_of_run(operations, position)
+                    while end < len(operations) and _is_alike(first, operations[end]):
+                        end += 1
                     method(operations[position:end])
                 else:
                     method(first)
@@ -131,7 +132,7 @@ class Operations:
                 raise Rejected(_verdict(first, error)) from error
         for name in sorted(self._keys_chosen):
             lease_used(self._cursor, self._schema, name)
-        if not write_set.foreign_keys_off:
+        if self.references.touched and not write_set.foreign_keys_off:
             self._check_references(operations)
         if self.row_count or self.rows:
             return Verdict(VerdictKind.APPLIED, row_count=self.row_count, rows=tuple(self.rows))
@@ -151,11 +152,11 @@ class Operations:
         if self._generation != self._schema.generation:
             self._plans.clear()
             self._generation = self._schema.generation
-        plan = self._plans.get(table)
-        if plan is None:
+        plan = self._plans.get(table.name)
+        if plan is None or (plan.table is not table and plan.table != table):
             if len(self._plans) >= PLANS_MAX:
                 self._plans.clear()
-            plan = self._plans[table] = Plan(table, self._schema)
+            plan = self._plans[table.name] = Plan(table, self._schema)
         return plan
 
     def is_one_step(self, write_set: WriteSet) -> bool:
@@ -277,53 +278,46 @@ class Operations:
     def _blind_inserts(self, operations: Sequence[BlindInsert]) -> None:
         first = operations[0]
         plan = self.plan(first.table)
-        table = plan.table
-        asked = (*[table.columns[place] for place in first.returning], *first.returning_names)
+        name, insert = first.table.name, plan.blind_insert(first)
         if first.without_key:
-            keys = self._give_keys(plan, len(operations))
-            columns = (*first.columns, *table.key)
-            rows = [(*each.values, key) for key, each in zip(keys, operations, strict=True)]
-            if first.returning == table.key and not first.returning_names:
-                asked = ()  # SQLite is asked only for what it alone knows.
-                self.rows.extend(zip(keys))
+            key = self._first_key(name, len(operations))
+            rows = []
+            for each in operations:
+                rows.append((*each.values, key))
+                if insert.answers_key:
+                    self.rows.append((key,))
+                key += 1
         else:
-            columns, rows = first.columns, [each.values for each in operations]
-        self._check_key_choice(plan, columns, rows)
-        self._insert_rows(plan, columns, rows, asked)
+            rows = [each.values for each in operations]
+            self._check_key_choice(plan, insert.columns, rows)
+        self.changed.add(name)
+        self.row_count = 1
+        if insert.asked or insert.answers_row:
+            self._insert_asking(plan, insert, rows)
+        else:
+            self._execute_many(insert.sql, rows)
+        if plan.outgoing and not insert.answers_row:
+            self.references.written(plan, [plan.spread(insert.columns, row) for row in rows])
         for each in operations:
             if each.expected_rows not in (None, 1):
-                raise conflict(table, (), ROWS)
-        if first.without_key and (declared := plan.declared) and declared.autoincrement:
-            self._next_keys[table.name] = keys.stop
+                raise conflict(plan.table, (), ROWS)
+        if first.without_key and plan.declared and plan.declared.autoincrement:
+            self._next_keys[name] = key
 
-    def _give_keys(self, plan: Plan, count: int) -> range:
-        name = plan.table.name
+    def _first_key(self, name: str, count: int) -> int:
         first = self._next_keys.pop(name, INTEGER_MAX)
         if first + count > INTEGER_MAX:
             first = choose(self._cursor, self._schema, name, count)
         self.given_keys.add(name)
-        return range(first, first + count)
+        return first
 
-    def _insert_rows(
-        self, plan: Plan, columns: tuple[int, ...], rows: Sequence[Row], asked: tuple[str, ...]
-    ) -> None:
-        # Foreign keys among columns that are left to their defaults are learnt from the row itself.
-        known = not plan.outgoing or plan.knows_references(columns)
-        whole = () if known else (*plan.table.columns, *plan.extra)
-        sql = plan.insert(columns, (*asked, *whole))
-        self.changed.add(plan.table.name)
-        self.row_count = 1
-        if asked or whole:
-            for values in rows:
-                (row,) = self._cursor.execute(sql, values).fetchall()
-                if asked:
-                    self.rows.append(row[: len(asked)])
-                if whole:
-                    self.references.written(plan, (row[len(asked) :],))
-        else:
-            self._execute_many(sql, rows)
-        if plan.outgoing and known:
-            self.references.written(plan, [plan.spread(columns, values) for values in rows])
+    def _insert_asking(self, plan: Plan, insert: InsertPlan, rows: Sequence[Row]) -> None:
+        for values in rows:
+            (row,) = self._cursor.execute(insert.sql, values).fetchall()
+            if insert.asked:
+                self.rows.append(row[: insert.asked])
+            if insert.answers_row:
+                self.references.written(plan, (row[insert.asked :],))
 
     def _check_key_choice(self, plan: Plan, columns: tuple[int, ...], rows: Sequence[Row]) -> None:
         """Behind the highest key there is, SQLite draws one at random, or says the disk is full."""
@@ -449,25 +443,17 @@ class Operations:
 _APPLIED = Verdict(VerdictKind.APPLIED)
 
 
-def _end_of_run(operations: Sequence[Operation], start: int) -> int:
-    """Where the inserts end that begin at `start` and that one SQL text serves."""
-    first = operations[start]
-    end = start + 1
-    while end < len(operations) and _is_alike(first, operations[end]):
-        end += 1
-    return end
-
-
 def _may_raise_keys(operation: Operation) -> bool:
     """Whether tables may have larger keys after it, but for rows that come without."""
-    if isinstance(operation, (Update, BlindUpdate)):
-        return any(place in operation.table.key for place, _ in operation.changes)
     if isinstance(operation, BlindInsert):
         return not operation.without_key
+    if isinstance(operation, (Update, BlindUpdate)):
+        return not dict(operation.changes).keys().isdisjoint(operation.table.key)
     return isinstance(operation, (Insert, InsertStaged, Statement))
 
 
 def _is_alike(first: Operation, other: Operation) -> bool:
+    """Whether one SQL text serves both inserts."""
     if isinstance(first, Insert):
         return isinstance(other, Insert) and other.table is first.table
     return (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from raftdjango.applier.faults import Rejected
 from raftdjango.applier.tables import PREFIX, quote
@@ -11,7 +11,8 @@ from raftdjango.writeset import Row, Table, Value, Verdict, VerdictKind
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdjango.applier.schema import ForeignKey, Schema, TableSchema
+    from raftdjango.applier.schema import ForeignKey, Schema
+    from raftdjango.writeset import BlindInsert
 
 
 K = TypeVar("K")
@@ -36,6 +37,20 @@ class Link:
         return None if None in values else values
 
 
+class InsertPlan(NamedTuple):
+    """How to execute alike blind inserts."""
+
+    sql: str
+    columns: tuple[int, ...]
+    """Of the SQL's parameters; a key that the applier gives is the last."""
+    answers_key: bool
+    """Whether only such a key is asked for, so that SQLite need not answer."""
+    asked: int
+    """How many of the values that SQLite answers are for the worker."""
+    answers_row: bool
+    """Whether the whole row follows them: foreign keys are among columns that are left to their defaults."""
+
+
 def _keep(cache: dict[K, V], key: K, value: V) -> None:
     if len(cache) >= TEXTS_MAX:
         cache.clear()
@@ -54,9 +69,10 @@ class Plan:
         self.table = table
         self.name = f"main.{quote(table.name)}"
         self.where = " AND ".join(f"{quote(table.columns[place])} IS ?" for place in table.key)
-        self._schema = schema
+        self.declared = schema.table(table.name)
+        """The table as the database declares it."""
         self._updates: dict[tuple[int, ...], str] = {}
-        self._inserts: dict[tuple[tuple[int, ...], tuple[str, ...]], str] = {}
+        self._inserts: dict[tuple[object, ...], InsertPlan] = {}
         outgoing, incoming = schema.outgoing(table.name), schema.incoming(table.name)
         self.has_foreign_keys = bool(outgoing or incoming)
         self.has_triggers = schema.has_triggers(table.name)
@@ -72,9 +88,8 @@ class Plan:
         self.select = f"SELECT {', '.join(self._read)} FROM {self.name}"
         self.select_by_key = f"{self.select} WHERE {self.where}"
         self.delete_by_key = f"DELETE FROM {self.name} WHERE {self.where}"
-        self._known: dict[tuple[int, ...], bool] = {}
         self._all = tuple(range(len(table.columns)))
-        self.insert_whole = self.insert(self._all)
+        self.insert_whole = self._insert(self._all)
 
     def _links(
         self, outgoing: Sequence[ForeignKey], incoming: Sequence[ForeignKey]
@@ -93,15 +108,6 @@ class Plan:
         others = [link(k, () if k.broken else k.parent_columns) for k in incoming]
         return own, others
 
-    def knows_references(self, columns: tuple[int, ...]) -> bool:
-        """Are the values of all foreign keys of the table among these columns?"""
-        known = self._known.get(columns)
-        if known is None:
-            needed = {place for link in self.outgoing for place in link.positions}
-            known = needed.issubset(columns)
-            _keep(self._known, columns, known)
-        return known
-
     def spread(self, columns: tuple[int, ...], values: Row) -> Row:
         """Values of some columns at their places in a whole row."""
         if columns == self._all and not self.extra:
@@ -115,27 +121,37 @@ class Plan:
         """The clause that has a change answer these columns of each row, if any."""
         return f" RETURNING {', '.join(self._read[place] for place in places)}" if places else ""
 
-    @property
-    def declared(self) -> TableSchema | None:
-        """The table as the database declares it."""
-        return self._schema.table(self.table.name)
+    def blind_insert(self, operation: BlindInsert) -> InsertPlan:
+        """How to execute this one, and others that differ in their values."""
+        shape = (
+            operation.columns,
+            operation.returning,
+            operation.returning_names,
+            operation.without_key,
+        )
+        plan = self._inserts.get(shape)
+        if plan is None:
+            table, (columns, returning, names, without_key) = self.table, shape
+            columns += table.key if without_key else ()
+            answers_key = without_key and returning == table.key and not names
+            asked = () if answers_key else (*[table.columns[place] for place in returning], *names)
+            answers_row = any(
+                place not in columns for link in self.outgoing for place in link.positions
+            )
+            sql = self._insert(
+                columns, (*asked, *table.columns, *self.extra) if answers_row else asked
+            )
+            plan = InsertPlan(sql, columns, answers_key, len(asked), answers_row)
+            _keep(self._inserts, shape, plan)
+        return plan
 
-    def insert(self, columns: tuple[int, ...], returning: tuple[str, ...] = ()) -> str:
-        """INSERT of these columns.
-
-        OR ABORT: a conflict clause of the table's own must not undo more than this statement.
-        """
-        sql = self._inserts.get((columns, returning))
-        if sql is None:
-            names = ", ".join(quote(self.table.columns[place]) for place in columns)
-            marks = ", ".join("?" * len(columns))
-            values = f"({names}) VALUES ({marks})" if columns else "DEFAULT VALUES"
-            sql = f"INSERT OR ABORT INTO {self.name} {values}"
-            if returning:
-                answers = (f"+{quote(name)} AS c{n}" for n, name in enumerate(returning))
-                sql += f" RETURNING {', '.join(answers)}"
-            _keep(self._inserts, (columns, returning), sql)
-        return sql
+    def _insert(self, columns: tuple[int, ...], returning: tuple[str, ...] = ()) -> str:
+        """OR ABORT: a conflict clause of the table's own must not undo more than this statement."""
+        names = ", ".join(quote(self.table.columns[place]) for place in columns)
+        marks = ", ".join("?" * len(columns))
+        values = f"({names}) VALUES ({marks})" if columns else "DEFAULT VALUES"
+        answers = ", ".join(f"+{quote(name)} AS c{n}" for n, name in enumerate(returning))
+        return f"INSERT OR ABORT INTO {self.name} {values}{answers and f' RETURNING {answers}'}"
 
     def insert_from(self, select: str) -> str:
         """INSERT of the whole rows that a query gives."""

@@ -47,12 +47,8 @@ class References:
     """What one entry has done to keys so far."""
 
     def __init__(self) -> None:
-        # Dictionaries as ordered sets: the first violation found is part of the verdict.
-        self._touched: dict[ForeignKey, dict[Row, None]] = {}
-
-    def clear(self) -> None:
-        """The next entry begins."""
-        self._touched.clear()
+        self.touched: dict[ForeignKey, dict[Row, None]] = {}
+        """Values by foreign key, in order: the first violation found is part of the verdict."""
 
     def written(self, plan: Plan, rows: Iterable[Row]) -> None:
         """Whole rows that were inserted, or whose foreign keys were changed."""
@@ -77,7 +73,7 @@ class References:
         foreign_key = link.foreign_key
         if foreign_key.broken:
             raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=foreign_key.broken))
-        touched = self._touched.setdefault(foreign_key, {})
+        touched = self.touched.setdefault(foreign_key, {})
         for row in rows:
             values = link.values(row)
             if values is not None:
@@ -85,7 +81,7 @@ class References:
 
     def violation(self, cursor: sqlite3.Cursor) -> ForeignKey | None:
         """A foreign key of which some child touched by the entry has no parent."""
-        for foreign_key, touched in self._touched.items():
+        for foreign_key, touched in self.touched.items():
             for values in touched:
                 if (
                     cursor.execute(foreign_key.parent_sql, values).fetchone() is None

@@ -7,11 +7,11 @@ true of one node only: databases must be equal row for row at equal applied inde
 from __future__ import annotations
 
 import sqlite3
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.faults import EnvironmentFault
 from raftdjango.writeset import LEVEL, Verdict, decode_verdict
+from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -69,7 +69,7 @@ _SCHEMA = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class AppliedState:
     """How far a database has come."""
 

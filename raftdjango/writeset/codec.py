@@ -99,12 +99,11 @@ _decode_lately = lru_cache(maxsize=LATELY_COUNT_MAX)(_decode)
 
 
 def _parse(kind: type[M], data: bytes, what: str) -> M:
-    message = kind()
     try:
-        message.ParseFromString(data)
+        message = kind.FromString(data)
     except DecodeError:
         raise MalformedCommand(f"These {len(data)} bytes are no {what}.") from None
-    if _has_unknown(message, len(data)):
+    if _has_unknown(message, data):
         # Which field it is is looked for only now.
         unknown: Any = UnknownFieldSet(kind.FromString(data))
         numbers = sorted({field.field_number for field in unknown})
@@ -116,13 +115,13 @@ def _parse(kind: type[M], data: bytes, what: str) -> M:
     return message
 
 
-def _has_unknown(message: Message, length: int) -> bool:
+def _has_unknown(message: Message, data: bytes) -> bool:
     """Is there something that this version does not know?  If so, it may be gone afterwards."""
-    if length >= LARGE_BYTES:
+    if len(data) >= LARGE_BYTES:
         return _part_has_unknown(message)
-    size = message.ByteSize()
     message.DiscardUnknownFields()
-    return message.ByteSize() != size
+    # Another encoder may write the same fields otherwise.
+    return message.SerializeToString() != data and _part_has_unknown(message.FromString(data))
 
 
 def _part_has_unknown(message: Message) -> bool:
@@ -258,32 +257,33 @@ def _decode_of_cluster(kind: str | None, message: pb.Command) -> Body:
 
 
 @lru_cache(maxsize=1024)
-def _table_message(table: Table) -> pb.Table:
-    return pb.Table(name=table.name, columns=table.columns, key=table.key)
+def _write_set_head(schema_version: int, foreign_keys_off: bool, *tables: Table) -> bytes:  # noqa: FBT001
+    return pb.WriteSet(
+        schema_version=schema_version,
+        foreign_keys_off=foreign_keys_off,
+        tables=[pb.Table(name=each.name, columns=each.columns, key=each.key) for each in tables],
+    ).SerializeToString()
 
 
 def _encode_write_set(write_set: WriteSet, message: pb.WriteSet, level: int) -> None:
     message.SetInParent()
-    message.schema_version = write_set.schema_version
-    message.foreign_keys_off = write_set.foreign_keys_off
-    message.expected_digest = write_set.expected_digest
-    message.fence = write_set.fence
     positions: dict[Table, int] = {}
-    each = ((operation,) for operation in write_set.operations)
-    for run in operations.runs(write_set.operations) if level >= WHERE_LEVEL else each:
-        table = getattr(run[0], "table", None)
-        position = 0
-        if table is not None:
-            known = positions.get(table)
-            if known is None:
-                known = positions[table] = len(positions)
-                message.tables.append(_table_message(table))
-            position = known
-        part = message.operations.add(table=position)
+    parts, every = message.operations, write_set.operations
+    has_runs = len(every) >= operations.ROWS_MIN and level >= WHERE_LEVEL
+    for run in operations.runs(every) if has_runs else zip(every):
+        part = parts.add()
         if len(run) > 1:
             operations.encode_rows(run, part)
         else:
             operations.encode(run[0], part)
+        table = getattr(run[0], "table", None)
+        if table is not None and (position := positions.setdefault(table, len(positions))):
+            part.table = position
+    message.MergeFromString(
+        _write_set_head(write_set.schema_version, write_set.foreign_keys_off, *positions)
+    )
+    if write_set.expected_digest or write_set.fence:
+        message.expected_digest, message.fence = write_set.expected_digest, write_set.fence
     if write_set.reads is not None:
         reads.encode(write_set.reads, message.reads)
 
@@ -303,38 +303,69 @@ def _table(data: bytes) -> Table:
 
 
 def _decode_write_set(message: pb.WriteSet) -> WriteSet:
-    if message.schema_version > INTEGER_MAX:
-        raise MalformedCommand("A schema version is no log index.")
-    tables = [_table(table.SerializeToString()) for table in message.tables]
+    encoded = message.operations[:]
+    message.ClearField("operations")
+    read = None
+    if message.HasField("reads"):
+        read = reads.decode(message.reads)
+        message.ClearField("reads")
+    head, tables = _read_write_set_head(message.SerializeToString())
     parts: list[Operation] = []
-    for part in message.operations:
+    for part in encoded:
         if part.rows and part.kind != operations.INSERT_STAGED:
             parts += operations.decode_rows(part, tables)
         else:
             parts.append(operations.decode(part, tables))
     return WriteSet(
-        message.schema_version,
+        head.schema_version,
         tuple(parts),
+        head.foreign_keys_off,
+        head.expected_digest,
+        read,
+        head.fence,
+    )
+
+
+@lru_cache(maxsize=1024)
+def _read_write_set_head(data: bytes) -> tuple[WriteSet, tuple[Table, ...]]:
+    """All but operations and reads, which many write-sets have in common."""
+    message = pb.WriteSet.FromString(data)
+    if message.schema_version > INTEGER_MAX:
+        raise MalformedCommand("A schema version is no log index.")
+    head = WriteSet(
+        message.schema_version,
+        (),
         message.foreign_keys_off,
         message.expected_digest,
-        reads.decode(message.reads) if message.HasField("reads") else None,
+        None,
         message.fence,
     )
+    return head, tuple(_table(table.SerializeToString()) for table in message.tables)
 
 
 @lru_cache(maxsize=256)
 def _plain(kind: VerdictKind, row_count: int) -> bytes:
-    """Nearly all verdicts are one of these."""
+    """Nearly all verdicts are one of these, or one with a row."""
     message = pb.Verdict(kind=int(kind), row_count=row_count)  # type: ignore[arg-type]
     return message.SerializeToString(deterministic=True)
 
 
+_ROW_TAG = bytes([pb.Verdict.ROWS_FIELD_NUMBER << 3 | 2])
+_CREATED = _plain(VerdictKind.APPLIED, 1) + _ROW_TAG
+"""How the verdict on a `create()` begins; then come one byte of length and the row with the key."""
+_ONE_BYTE_MAX = 127
+
+
 def encode_verdict(verdict: Verdict) -> bytes:
     """The bytes of a verdict, as stored by proposal id and as answered."""
-    if not (verdict.message or verdict.rows or verdict.table or verdict.key) and not (
-        verdict.first_key or verdict.granted
+    if not (
+        verdict.message or verdict.table or verdict.key or verdict.first_key or verdict.granted
     ):
-        return _plain(verdict.kind, verdict.row_count)
+        plain = _plain(verdict.kind, verdict.row_count)
+        if not verdict.rows:
+            return plain
+        if len(verdict.rows) == 1 and len(row := pack_row(verdict.rows[0])) <= _ONE_BYTE_MAX:
+            return b"%b%b%c%b" % (plain, _ROW_TAG, len(row), row)
     return pb.Verdict(
         kind=int(verdict.kind),  # type: ignore[arg-type]
         table=verdict.table,
@@ -349,6 +380,13 @@ def encode_verdict(verdict: Verdict) -> bytes:
 
 def decode_verdict(data: bytes) -> Verdict:
     """The verdict in these bytes; raises `MalformedCommand`."""
+    at = len(_CREATED)
+    if (
+        data.startswith(_CREATED)
+        and at < len(data)
+        and data[at] == len(data) - at - 1 <= _ONE_BYTE_MAX
+    ):
+        return Verdict(VerdictKind.APPLIED, row_count=1, rows=(unpack_row(data[at + 1 :]),))
     return _decode_plain(data) if len(data) <= PLAIN_BYTES_MAX else _decode_verdict(data)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.writeset import entry_pb2 as pb
@@ -52,6 +53,9 @@ CHANGE_WHERE = pb.Operation.CHANGE_WHERE
 INSERT_STAGED = pb.Operation.INSERT_STAGED
 ROWS_MIN = 500
 """So many rows changed alike, in a row, are encoded together: that takes a third of the time."""
+_HEAD_FIELDS = ("columns", "returning", "returning_names", "expected_rows", "without_key")
+"""Of a `BlindInsert` and of its message."""
+_HEAD = attrgetter(*_HEAD_FIELDS)
 NOW_LENGTH = len("2026-01-01 00:00:00.000")
 
 
@@ -62,9 +66,6 @@ def encode(operation: Operation, message: pb.Operation) -> None:
 
 def runs(operations: Sequence[Operation]) -> Iterator[Sequence[Operation]]:
     """The operations, those together that `encode_rows` can encode."""
-    if len(operations) < ROWS_MIN:
-        yield from ((operation,) for operation in operations)
-        return
     for kind, run in groupby(operations, _likeness):
         alike = list(run)
         if kind[0] in _ROWS and len(alike) >= ROWS_MIN:
@@ -97,7 +98,7 @@ def decode_rows(message: pb.Operation, tables: Sequence[Table]) -> list[Operatio
     if message.table >= len(tables) or message.kind not in _ROWS.values():
         raise MalformedCommand("Rows come together that cannot, or name no table.")
     table, kind = tables[message.table], message.kind
-    columns = _positions(tuple(message.columns), table)
+    columns = _positions(message.columns, table)
     width = len(columns) if kind == UPDATE else len(table.columns)
     new = unpack_rows(message.new, width)
     if set(map(len, new)) - {width}:
@@ -185,14 +186,15 @@ def _encode_statement(operation: Statement, message: pb.Operation) -> None:
 
 
 def _encode_blind_insert(operation: BlindInsert, message: pb.Operation) -> None:
-    message.kind = BLIND_INSERT
-    message.columns.extend(operation.columns)
+    message.MergeFromString(_blind_insert_head(*_HEAD(operation)))
     message.new = pack_row(operation.values)
-    message.returning.extend(operation.returning)
-    message.returning_names.extend(operation.returning_names)
-    message.without_key = operation.without_key
-    if operation.expected_rows is not None:
-        message.expected_rows = operation.expected_rows
+
+
+@lru_cache(maxsize=1024)
+def _blind_insert_head(*values: Any) -> bytes:
+    """All but table and row, which is the same for the inserts of one model."""
+    fields = dict(zip(_HEAD_FIELDS, values, strict=True))
+    return pb.Operation(kind=BLIND_INSERT, **fields).SerializeToString()
 
 
 def _encode_blind_update(operation: BlindUpdate, message: pb.Operation) -> None:
@@ -262,8 +264,10 @@ def _before(message: pb.Operation, *, may_be_empty: bool = False) -> bytes:
     return before
 
 
-@lru_cache(maxsize=4096)
-def _positions(positions: tuple[int, ...], table: Table) -> tuple[int, ...]:
+def _positions(repeated: Sequence[int], table: Table) -> tuple[int, ...]:
+    positions = tuple(
+        repeated[:]
+    )  # Iterating over a repeated field ends with an exception, which is slow.
     if positions and (
         max(positions) >= len(table.columns) or len(set(positions)) != len(positions)
     ):
@@ -271,18 +275,18 @@ def _positions(positions: tuple[int, ...], table: Table) -> tuple[int, ...]:
     return positions
 
 
-def _columns_and_values(message: pb.Operation, table: Table) -> tuple[tuple[int, ...], Row]:
-    columns = _positions(tuple(message.columns), table)
-    if not columns and not message.new:
-        return (), ()
-    values = unpack_row(message.new, len(columns))
+def _values(data: bytes, columns: tuple[int, ...], table: Table) -> Row:
+    if not columns and not data:
+        return ()
+    values = unpack_row(data, len(columns))
     if len(values) != len(columns):
         raise MalformedCommand(f"Columns and values of {table.name!r} differ in number.")
-    return columns, values
+    return values
 
 
 def _changes(message: pb.Operation, table: Table) -> tuple[tuple[int, Value], ...]:
-    return tuple(zip(*_columns_and_values(message, table), strict=True))
+    columns = _positions(message.columns, table)
+    return tuple(zip(columns, _values(message.new, columns, table), strict=True))
 
 
 def _expected(message: pb.Operation) -> int | None:
@@ -313,13 +317,17 @@ def _decode_statement(message: pb.Operation) -> Statement:
 
 
 def _decode_blind_insert(message: pb.Operation, table: Table) -> BlindInsert:
-    columns, values = _columns_and_values(message, table)
-    returning = tuple(message.returning)
-    return BlindInsert(
-        table,
-        columns,
-        values,
-        _positions(returning, table) if returning else (),
+    row, message.new = message.new, b""
+    columns, *rest = _read_blind_insert_head(message.SerializeToString(), table)
+    return BlindInsert(table, columns, _values(row, columns, table), *rest)
+
+
+@lru_cache(maxsize=1024)
+def _read_blind_insert_head(data: bytes, table: Table) -> tuple[Any, ...]:
+    message = pb.Operation.FromString(data)
+    return (
+        _positions(message.columns, table),
+        _positions(message.returning, table),
         tuple(message.returning_names),
         _expected(message),
         message.without_key,
@@ -338,7 +346,7 @@ def _decode_blind_delete(message: pb.Operation, table: Table) -> BlindDelete:
 
 
 def _decode_change_where(message: pb.Operation, table: Table) -> ChangeWhere:
-    columns = _positions(tuple(message.columns), table)
+    columns = _positions(message.columns, table)
     if message.sql.startswith("SET ") is not bool(columns):
         raise MalformedCommand(f"A change of rows of {table.name!r} does not fit its columns.")
     parameters = unpack_row(message.parameters, PARAMETERS_MAX)

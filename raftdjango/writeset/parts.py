@@ -6,8 +6,9 @@ class and nodes may run different code.  A row is a tuple in the order of its `T
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from enum import IntEnum
+
+from raftdjango.writeset.immutable import immutable
 
 LEVEL = 6
 """The highest that this release knows; docs/internals/formats.md has what came with which."""
@@ -30,7 +31,7 @@ Value = None | int | float | str | bytes
 Row = tuple[Value, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Table:
     """A table as operations mean it: columns that travel, and where the primary key is in them."""
 
@@ -45,7 +46,7 @@ class Table:
         return tuple([row[position] for position in self.key])
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Insert:
     """A row that was inserted."""
 
@@ -53,7 +54,7 @@ class Insert:
     row: Row
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Update:
     """A row that was changed; with no changes it is a read that must still hold."""
 
@@ -65,7 +66,7 @@ class Update:
     """(position in `table.columns`, new value)."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Delete:
     """A row that was deleted."""
 
@@ -74,7 +75,7 @@ class Delete:
     before: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ValidatedRead:
     """A row that must still be as it was read (`select_for_update()`)."""
 
@@ -84,7 +85,7 @@ class ValidatedRead:
     """`row_digest`, or empty: the row must be absent."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Pins:
     """What `random()` and `'now'` mean while a statement is applied."""
 
@@ -93,7 +94,7 @@ class Pins:
     """`YYYY-MM-DD HH:MM:SS.SSS`, UTC."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Statement:
     """DDL, or the schema editor's own copying; rows otherwise travel as rows."""
 
@@ -102,7 +103,7 @@ class Statement:
     pins: Pins
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class BlindInsert:
     """An INSERT of a known row that was not executed locally."""
 
@@ -118,7 +119,7 @@ class BlindInsert:
     """The key is not among `columns`: the applier chooses it, behind all others."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class BlindUpdate:
     """An UPDATE by key with literal values that was not executed locally."""
 
@@ -129,7 +130,7 @@ class BlindUpdate:
     """Rows that user code was told were changed; another count is a conflict."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class BlindDelete:
     """A DELETE by key that was not executed locally."""
 
@@ -138,7 +139,7 @@ class BlindDelete:
     expected_rows: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ChangeWhere:
     """An UPDATE or DELETE of all rows that meet a condition, which each node finds by itself."""
 
@@ -151,7 +152,7 @@ class ChangeWhere:
     expected_rows: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class InsertStaged:
     """Rows that were inserted, and that a `Stage` has brought before."""
 
@@ -174,7 +175,7 @@ Operation = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Query:
     """A query that a serializable transaction made before it wrote to any of the query's tables."""
 
@@ -190,7 +191,7 @@ class Query:
     """Where none of them was changed since, it need not be made again; never empty."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Reads:
     """All that a serializable transaction read, to be checked before its first operation."""
 
@@ -202,7 +203,7 @@ class Reads:
     """Each must give now what it gave then."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class WriteSet:
     """One transaction, in the order in which it happened."""
 
@@ -219,7 +220,7 @@ class WriteSet:
     """Void unless this is the holder of the migration lock at the entry's place in the log."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Stage:
     """A piece of a large insert: keep these rows, numbered from `first`, for a later write-set."""
 
@@ -227,7 +228,7 @@ class Stage:
     rows: tuple[Row, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Unstage:
     """Delete staged rows."""
 
@@ -235,7 +236,7 @@ class Unstage:
     count: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class KeyLease:
     """Reserve `count` auto-increment keys of a table."""
 
@@ -243,12 +244,12 @@ class KeyLease:
     count: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Barrier:
     """Changes nothing; its place in the log is what matters."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class FormCluster:
     """The first leader's first command: the cluster's identity and initial configuration."""
 
@@ -258,7 +259,7 @@ class FormCluster:
     """(node id, URL), sorted."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class BindIncarnation:
     """Binds a data directory's random incarnation to a node id, once for all."""
 
@@ -266,7 +267,7 @@ class BindIncarnation:
     incarnation: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class MigrationLock:
     """Take (or release) the group's migration lock until a cluster time."""
 
@@ -277,7 +278,7 @@ class MigrationLock:
     """Only if no other has had it since: a former holder must not have it again unawares."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class RaiseLevel:
     """Have the cluster be of this level from here on, if it is of a lower one."""
 
@@ -314,7 +315,7 @@ class MemberRole(IntEnum):
     """No member yet: a machine of this name may join without being told to."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ChangeMember:
     """Change what the cluster knows and wants of a member; what is empty stays as it is."""
 
@@ -325,14 +326,14 @@ class ChangeMember:
     role: MemberRole = MemberRole.UNCHANGED
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class HandOver:
     """Have the leader of the moment hand over leadership."""
 
     to: str
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Restore:
     """From here on the database holds what a file does, which members were given before.
 
@@ -343,7 +344,7 @@ class Restore:
     """SHA-256 of the file, by which members know it."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Compare:
     """Have every node compare its database, as of this entry, with the others'."""
 
@@ -365,7 +366,7 @@ Body = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Command:
     """What an entry of kind COMMAND holds."""
 
@@ -389,7 +390,7 @@ class VerdictKind(IntEnum):
     """A statement failed, in the same way on every node."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Verdict:
     """What applying a command came to."""
 
@@ -400,7 +401,7 @@ class Verdict:
     """As SQLite words it: `UNIQUE constraint failed: app_model.field`."""
     row_count: int = 0
     """Of the last blind operation.  Of a lease foretold: how many of its keys are certain; 0: all."""
-    rows: tuple[Row, ...] = field(default=())
+    rows: tuple[Row, ...] = ()
     """What blind inserts return, one row each, in order."""
     first_key: int = 0
     """Key lease: the first of the `count` keys."""

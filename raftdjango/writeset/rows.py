@@ -32,6 +32,8 @@ _STORAGE = frozenset({type(None), int, float, str, bytes})
 _UNPACK_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
 _UINT64 = re.compile(rb"\xcf[\x80-\xff]")
 """How MessagePack begins integers beyond SQLite's; without these bytes there is none to look for."""
+_BUFFER_BYTES = 512
+"""To begin with; `packb()` would allocate 256 KiB for each row."""
 _ROWS_AT_ONCE = 64
 """Their values are checked together.  No other thread runs meanwhile."""
 
@@ -62,7 +64,7 @@ def pack_row(row: Sequence[Value]) -> bytes:
     """A row as a MessagePack array."""
     if not _STORAGE.issuperset(map(type, row)):
         row = storage_row(row)
-    packed: bytes = msgpack.packb(row)
+    packed: bytes = msgpack.Packer(buf_size=_BUFFER_BYTES).pack(row)
     if _UINT64.search(packed) and _too_large(row):
         raise OverflowError("An integer does not fit into 64 bits.")
     return packed

@@ -39,6 +39,7 @@ from raftdjango.writeset import (
     decode_verdict,
     encode_command,
     encode_verdict,
+    pack_row,
 )
 from raftdjango.writeset import entry_pb2 as pb
 from raftdjango.writeset import operations as module
@@ -186,6 +187,24 @@ def test_rows_changed_alike_come_back_one_by_one(command):
 @given(verdicts)
 def test_verdicts_come_back_as_they_were(verdict):
     assert repr(decode_verdict(encode_verdict(verdict))) == repr(verdict)
+
+
+@pytest.mark.parametrize("value", [1, 2**63 - 1, None, *("x" * size for size in range(122, 128))])
+@pytest.mark.parametrize("rows", [1, 2])
+def test_the_verdict_on_a_create_has_the_bytes_that_protobuf_gives(value, rows):
+    """Nodes of other releases store them, too, and databases have to be equal."""
+    verdict = Verdict(VerdictKind.APPLIED, row_count=1, rows=((value,),) * rows)
+    data = pb.Verdict(kind=1, row_count=1, rows=[pack_row((value,))] * rows).SerializeToString()
+    assert encode_verdict(verdict) == data
+    assert decode_verdict(data) == verdict
+
+
+def test_known_fields_in_another_order_are_no_unknown_ones():
+    data = (
+        pb.Command(barrier={}).SerializeToString()
+        + pb.Command(proposal_id=b"a").SerializeToString()
+    )
+    assert decode_command(data) == Command(b"a", 0, Barrier())
 
 
 @given(st.binary(max_size=300))

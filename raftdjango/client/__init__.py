@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import threading
 import time
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from django.apps import apps
@@ -17,6 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE
 from raftdjango.writeset import Wanted
+from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -30,7 +30,7 @@ INTERRUPTED = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Outcome:
     """What became of a proposal, told after the local database shows it."""
 
@@ -87,6 +87,9 @@ class NodeClient(Protocol):
         statements reset the sequence.  `exact`: the node leases none for later, so that there are no gaps.
         Raises `OperationalError` where there can be no keys.
         """
+
+    def offered_key(self, table: str, *, after: int) -> int:
+        """One key as of `lease_keys`, if it can be had without asking the node; otherwise 0."""
 
     def claim(
         self,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import OperationalError
 
 from raftdjango.applier import OUTCOME_GRACE_MS
-from raftdjango.client import INTERRUPTED, Outcome, channel_pb2
+from raftdjango.client import INTERRUPTED, Outcome, channel_pb2, key_pipes
 from raftdjango.client.absence import GRACE_S, Absence, never_answers, other_user
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.stream import ConnectionLost, Stream
@@ -63,6 +63,7 @@ class SocketClient:
         self._alias = alias
         self._group = group_of(alias)
         self._path = settings.socket_path(self._group)
+        self._folder = str(self._path.parent)
         self._lock_path = settings.data_dir / "lock"
         self._database = database or database_path(alias)
         self._connect_timeout_s = settings.commit_timeout_s
@@ -103,8 +104,8 @@ class SocketClient:
                 f"{self.transaction_bytes_max}. Split it, or raise the setting on every node."
             )
         request = channel_pb2.Request()
-        request.propose.proposal_id = proposal_id
-        request.propose.command = command
+        propose = request.propose
+        propose.proposal_id, propose.command = proposal_id, command
         try:
             answer = self._request(request, timeout_s)
         except Doubt as doubt:
@@ -115,11 +116,7 @@ class SocketClient:
             raise ClusterUnavailable(
                 "Nothing was written: the cluster took the transaction only after its deadline."
             )
-        return Outcome(
-            verdict=verdict,
-            log_index=outcome.log_index,
-            winner_index=outcome.winner_index,
-        )
+        return Outcome(verdict, outcome.log_index, outcome.winner_index)
 
     def refresh(self, *, timeout_s: float) -> int:
         """See `NodeClient.refresh`."""
@@ -143,13 +140,16 @@ class SocketClient:
     ) -> range:
         """See `NodeClient.lease_keys`."""
         request = channel_pb2.Request()
-        request.lease_keys.table = table
-        request.lease_keys.count = count
-        request.lease_keys.after = after
-        request.lease_keys.above = above
-        request.lease_keys.exact = exact
+        lease = request.lease_keys
+        lease.table, lease.count, lease.exact = table, count, exact
+        lease.after, lease.above = after, above
         block = self._ask_read(request, timeout_s).keys.range
         return range(block.first, block.first + block.count)
+
+    def offered_key(self, table: str, *, after: int) -> int:
+        """See `NodeClient.offered_key`."""
+        # Only the node's welcome says that it serves this database.
+        return 0 if self._stream is None else key_pipes.take(self._folder, table, after=after)
 
     def claim(
         self,
@@ -244,10 +244,9 @@ class SocketClient:
         request, `ClusterUnavailable` when none can have: early, where there is no raftnode.
         """
         deadline = time.monotonic() + timeout_s
-        gone = Absence(self._path, self._lock_path, worth_a_warning=timeout_s > GRACE_S)
+        gone = None
         pause = RECONNECT_S_MIN
         doubtful = False
-        why = self._no_raftnode
         while True:
             sent = False
             try:
@@ -268,6 +267,7 @@ class SocketClient:
                 self._disconnect()  # perhaps in the middle of a frame
                 raise
             left = deadline - time.monotonic()
+            gone = gone or Absence(self._path, self._lock_path, worth_a_warning=timeout_s > GRACE_S)
             is_gone = gone.for_good(why)
             if left <= 0 or (is_gone and not doubtful):
                 break
@@ -306,8 +306,8 @@ class SocketClient:
         self, stream: Stream, request: channel_pb2.Request, deadline: float
     ) -> channel_pb2.Answer:
         answer = stream.ask(request, deadline)
-        if answer.cluster_time_ms:
-            self._cluster_time_ms = answer.cluster_time_ms
+        if time_ms := answer.cluster_time_ms:
+            self._cluster_time_ms = time_ms
             self._cluster_time_at = time.monotonic()
             self._level = max(1, answer.level)
         return answer

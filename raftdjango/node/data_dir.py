@@ -5,6 +5,7 @@
     DATA_DIR/<group>/identity.json   node id, group, incarnation, cluster id
     DATA_DIR/<group>/log/            the write-ahead log
     DATA_DIR/<group>/node.sock       the local channel
+    DATA_DIR/<group>/keys-*          named pipes with leased keys
 
 The incarnation is drawn once, when the folder is made: a folder that was wiped comes back with
 another one, so that its peers can tell a node that lost its votes from the one they knew.

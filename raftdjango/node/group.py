@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 from raftcore.effects import RoleChanged
 from raftcore.errors import InvariantViolation
-from raftcore.messages import AppendEntries
+from raftcore.messages import AppendEntries, Message
 from raftcore.storage.wal import SEGMENT_BYTES
 from raftcore.types import Role
 from raftdjango.applier.restoring import FileMissing
+from raftdjango.client.key_pipes import KeyPipes
 from raftdjango.node.channel.server import Channel
 from raftdjango.node.channel.sessions import WorkerSession
 from raftdjango.node.consensus.applier_runner import ApplierRunner
@@ -166,7 +167,7 @@ class Group:
             opened.core,
             loop,
             persist=self._persist,
-            send=lambda to, message: self.transport.send(to, message),
+            send=lambda to, message: self.transport.queue(to, message),
             flush=lambda: self.transport.flush(),
             apply=self.applier.put,
             compact=lambda effect: self.compaction.carry_out(effect),
@@ -200,7 +201,13 @@ class Group:
         self.proposals = Proposals(self, now=self.now, held_up=held_up)
         barriers = BarrierReads(self.proposals, cluster_time_ms=self.cluster_time_ms, now=self.now)
         self.reads = IndexReads(self, barriers, now=self.now, held_up=held_up)
-        self.leases = Leases(self.proposals, cluster_time_ms=self.cluster_time_ms, now=self.now)
+        self._key_pipes = KeyPipes(opened.group_dir)
+        self.leases = Leases(
+            self.proposals,
+            cluster_time_ms=self.cluster_time_ms,
+            now=self.now,
+            pipes=self._key_pipes,
+        )
         self.forming = opened.forming
         self.formation = Formation(opened.forming, self.proposals, on_formed=self._on_formed)
         self.formation.recall(
@@ -251,6 +258,7 @@ class Group:
         if self._ticker is not None:
             self._ticker.cancel()
         self.consensus.stop()
+        self._key_pipes.close()
         await self.channel.stop()
         if self._started:
             self._started = False
@@ -319,7 +327,7 @@ class Group:
             return NotAppended.NOT_LEADER
         placement = self._intake.append(proposal_id, command)
         if not isinstance(placement, NotAppended):
-            self.consensus.touch()
+            self.consensus.touch_with_commit()
             self.claims.keeper.appended(proposal_id, placement[0], command)
         return placement
 
@@ -332,7 +340,11 @@ class Group:
     def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
         """Items from a peer."""
         for item in items:
-            if isinstance(item, Forward):
+            if isinstance(item, Message):
+                # A follower that cannot keep up lets entries drop: the leader sends them again.
+                if not (type(item) is AppendEntries and item.entries and self._is_overloaded()):
+                    self.consensus.receive(item)
+            elif isinstance(item, Forward):
                 self.consensus.hurry(sender)
                 self.forwards.take(sender, item)
             elif isinstance(item, ForwardAnswer):
@@ -346,9 +358,6 @@ class Group:
                 if item.url:
                     self.membership.hear_address(sender, item.url)
                 self.levels.hear(sender, item.level, self.now())
-            elif not (isinstance(item, AppendEntries) and item.entries and self._is_overloaded()):
-                # A follower that cannot keep up lets entries drop: the leader sends them again.
-                self.consensus.receive(item)
 
     def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
         """Items that may not have arrived."""
@@ -414,9 +423,9 @@ class Group:
                 self._intake.applied(applied.proposal_id)
         if batch.hand_over_to not in {"", self.node_id} and self.role is Role.LEADER:
             hand_over_to(self, batch.hand_over_to)
+        self.leases.overtaken(batch.given_keys)
         self.proposals.on_applied(batch)
         self.levels.level = batch.level
-        self.leases.overtaken(batch.given_keys)
         self.claims.on_applied()
         self.consensus.applied(batch.last_index)
 

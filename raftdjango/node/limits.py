@@ -73,9 +73,9 @@ LOG_HERE_ENTRIES_MAX = 64
 LOG_HERE_BYTES_MAX = 64 * 1024
 LOG_HERE_S = 0.002
 """What writing a batch may have taken lately for the loop to wait for the next."""
-APPLY_HERE_ENTRIES_MAX = 32
+APPLY_HERE_ENTRIES_MAX = 64
 """Entries that the event loop itself applies in one batch."""
-APPLY_HERE_BYTES_MAX = 16 * 1024
+APPLY_HERE_BYTES_MAX = 32 * 1024
 """Of which the applier refuses more than some dozens of rows, and long ones: a few milliseconds remain."""
 APPLY_HERE_S = 0.005
 """What applying a batch may have taken lately.  More than of a sync: most of it is this process' own

@@ -356,6 +356,10 @@ class InProcessClient:
             return int(connection.execute(APPLIED_INDEX_SQL).fetchone()[0])
         return self.consensus.applier.state.applied_index
 
+    def offered_key(self, table: str, *, after: int) -> int:
+        """None is offered: asking costs nothing here."""
+        return 0
+
     def lease_keys(
         self,
         table: str,

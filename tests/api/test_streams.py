@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 import h11
@@ -18,7 +19,7 @@ from raftdjango.node.peers.calls import PROTOCOL
 from raftdjango.node.peers.peer_pb2 import Batch, Fragment, NodeIdentity
 from raftdjango.node.peers.port import Forward
 from raftdjango.node.peers.signing import frame_keys
-from raftdjango.node.peers.stream import HEAD, _mac
+from raftdjango.node.peers.stream import HEAD
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller
 from tests.api.nodes import Node, make_node, running, until
 
@@ -29,6 +30,12 @@ LARGE = AppendEntries(
     1, "n1", 0, 0, (Entry(1, 1, EntryKind.COMMAND, 0, bytes(range(256)) * 10_000),), 0, 1
 )
 ANSWER = HeartbeatResponse(1, "n1", 1)
+
+
+def _mac(key: bytes, counter: int, batch: bytes) -> bytes:
+    """As the protocol has it."""
+    covered = len(batch).to_bytes(4) + counter.to_bytes(8) + batch
+    return blake2b(covered, key=key, digest_size=16).digest()
 
 
 class Peer:

@@ -256,16 +256,16 @@ def test_all_of_a_bulk_create_is_prepared_before_it_takes_the_write_lock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     locked: list[bool] = []
-    original = SQLInsertCompiler.assemble_as_sql
+    original = SQLInsertCompiler.prepare_value
 
-    def assemble_as_sql(self: Any, fields: Any, value_rows: Any) -> Any:
+    def prepare_value(self: Any, field: Any, value: Any) -> Any:
         locked.append(connection.replication.transaction.has_lock)
-        return original(self, fields, value_rows)
+        return original(self, field, value)
 
-    monkeypatch.setattr(SQLInsertCompiler, "assemble_as_sql", assemble_as_sql)
+    monkeypatch.setattr(SQLInsertCompiler, "prepare_value", prepare_value)
     rows = [NamedKey(name=f"{number:04}", value=f"of {number}") for number in range(1200)]
     NamedKey.objects.bulk_create(rows, batch_size=300)
-    assert len(locked) == 4
+    assert len(locked) == 2 * len(rows)
     assert not any(locked)
     stored = NamedKey.objects.order_by("name").values_list("name", "value")
     assert list(stored) == [(row.name, row.value) for row in rows]

@@ -56,6 +56,8 @@ class MemoryTransport:
             asyncio.get_running_loop().call_soon(self._deliver, to)
         self._queued[to].append(item)
 
+    queue = send
+
     def flush(self) -> None:
         pass
 

@@ -116,29 +116,12 @@ def applying() -> Iterator[Applying]:
 # -- here ------------------------------------------------------------------------------------------
 
 
-def test_what_is_put_before_the_next_iteration_is_one_batch_there(applying):
+def test_what_is_put_is_applied_and_told_at_once(applying):
     applying.put(1)
     applying.put(2, 3)
-    assert applying.applier.here == [], "not before what was sent has left"
-    applying.loop.run()
-    assert applying.applier.here == [[1, 2, 3]]
-    assert applying.told == [1, 2, 3], "told without another iteration"
+    assert applying.applier.here == [[1], [2, 3]]
+    assert applying.told == [1, 2, 3]
     assert applying.runner.pending_bytes == 0
-
-
-def test_what_is_put_while_others_are_told_is_the_next_batch(applying):
-    def more(batch) -> None:
-        applying.on_applied(batch)
-        if applying.told == [1]:
-            applying.put(2)
-
-    applying.runner._on_applied = more
-    applying.put(1)
-    applying.loop.run()
-    assert applying.told == [1]
-    applying.loop.run()
-    assert applying.told == [1, 2]
-    assert applying.applier.here == [[1], [2]]
 
 
 def test_a_locked_database_goes_to_the_thread_and_nothing_is_lost_or_doubled(applying):
@@ -190,9 +173,9 @@ def test_what_cannot_be_told_stops_it_for_good(applying, data):
     assert sum(map(len, applying.applier.here + applying.applier.batches)) == 1
 
 
-def test_a_stop_leaves_alone_what_was_to_be_applied_here(applying):
-    applying.put(1)
+def test_nothing_is_applied_after_a_stop(applying):
     assert applying.end()
+    applying.put(1)
     applying.loop.run()
     assert applying.told == []
     assert (applying.applier.here, applying.applier.batches) == ([], [])

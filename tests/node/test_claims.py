@@ -106,6 +106,9 @@ class Node:
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
         self.world.timers.append((self.world.time + delay_s, callback))
 
+    def queue(self, to: str, item: Any) -> None:
+        self.send(to, item)
+
     def send(self, to: str, item: Any) -> None:
         self.world.mail.append((self.node_id, to, item))
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from functools import partial
+from unittest import mock
 
 import pytest
 
-from raftcore.effects import Apply, Persist, RoleChanged, Send
+from raftcore.effects import Apply, Persist, ReadReady, RoleChanged, Send
 from raftcore.errors import InvariantViolation
-from raftcore.storage import MemoryLog
+from raftcore.messages import AppendEntriesResponse
 from raftcore.types import Entry, EntryKind, Role
-from raftdjango.node.consensus.log_writer import LogWriter
+from raftdjango.node.consensus import loop
 from raftdjango.node.consensus.loop import Consensus
 
 
@@ -21,6 +24,8 @@ class Core:
         self.effects: list = []
         self.heard: list = []
         self.taken = 0
+        self.role = Role.LEADER
+        self.commit_index = self.applied_index = 0
         self.due: int | None = None
         self.error: Exception | None = None
 
@@ -39,6 +44,9 @@ class Core:
 
     def applied(self, index):
         self.heard.append(("applied", index))
+
+    def read_index(self, now_ms):
+        return 1
 
     def next_timer(self):
         return self.due
@@ -118,26 +126,59 @@ async def test_what_is_sent_leaves_before_this_node_begins_to_write(driver):
 
 
 @on_loop
-async def test_the_disk_holds_up_nothing_that_was_sent(driver):
-    """What a loop writes in one iteration leaves at its end; the sync comes in a later one."""
-    events: list[str] = []
+async def test_a_change_of_role_is_told_before_entries_are_applied(driver):
+    """Else a proposal that has lost its place would be sent to the former leader."""
+    driver.consensus._apply = lambda entries: driver.applies.append(len(driver.roles))
+    await driver.turn(Apply((entry(1),), 0), RoleChanged(Role.FOLLOWER, 2, "b"))
+    assert driver.applies == [1]
 
-    class Store(MemoryLog):
-        def sync(self) -> None:
-            events.append("synced")
 
-    def flush() -> None:
-        asyncio.get_running_loop().call_soon(events.append, "next iteration")
-
-    loop = asyncio.get_running_loop()
-    writer = LogWriter(
-        Store(), loop, on_persisted=lambda _: None, on_failure=driver.failures.append, name="log"
-    )
-    driver.consensus._persist, driver.consensus._flush = writer.put, flush
-    await driver.turn(Persist(None, (entry(1),), 1), Send("a", "append", 0))
-    assert events == []
+async def steps_after(driver, feed) -> int:
+    before = driver.core.taken
+    feed()
     await asyncio.sleep(0)
-    assert events == ["next iteration", "synced"]
+    return driver.core.taken - before
+
+
+@on_loop
+async def test_proposals_wait_for_the_commit_of_earlier_entries(driver):
+    consensus = driver.consensus
+    ack = AppendEntriesResponse(1, "a", 1, success=True, match_index=1)
+    with mock.patch.object(loop, "GROUP_COMMIT_S", 600):
+        assert await steps_after(driver, consensus.touch_with_commit) == 1, "nothing is under way"
+        await driver.turn(Persist(None, (entry(1),), 1))
+        assert await steps_after(driver, consensus.touch_with_commit) == 0
+        assert await steps_after(driver, lambda: consensus.receive(ack)) == 0, "no majority yet"
+        assert (
+            await steps_after(driver, lambda: consensus.receive(replace(ack, success=False))) == 1
+        )
+        driver.core.commit_index = 1
+        assert await steps_after(driver, lambda: consensus.receive(ack)) == 1
+
+
+@on_loop
+async def test_proposals_do_not_wait_for_a_commit_that_is_late(driver):
+    await driver.turn(Persist(None, (entry(1),), 1))
+    driver.consensus.touch_with_commit()
+    await asyncio.sleep(2 * loop.GROUP_COMMIT_S)
+    await asyncio.sleep(0)
+    assert driver.core.taken == 2
+
+
+@on_loop
+async def test_disk_and_applier_bring_a_step_only_if_something_waits_for_them(driver):
+    consensus, core = driver.consensus, driver.core
+    persisted, applied = partial(consensus.persisted, 1), partial(consensus.applied, 0)
+    assert [await steps_after(driver, each) for each in (persisted, applied)] == [0, 0]
+    core.commit_index = 1
+    assert [await steps_after(driver, each) for each in (persisted, applied)] == [1, 1]
+    await driver.turn(Apply((entry(1),), 0))
+    core.role = Role.CANDIDATE
+    assert await steps_after(driver, persisted) == 1, "its own vote may decide"
+    await steps_after(driver, consensus.read_index)
+    assert await steps_after(driver, applied) == 1
+    await driver.turn(ReadReady(1, 1))
+    assert await steps_after(driver, applied) == 0
 
 
 @on_loop

@@ -15,11 +15,11 @@ from raftdjango.writeset import Verdict, VerdictKind, decode_command
 class Log:
     """Stands for proposals: leases are granted when the test says so."""
 
-    def __init__(self) -> None:
+    def __init__(self, pipes=None) -> None:
         self.asked: list[tuple] = []
         self.next_key = 1
         self.time = 100.0
-        self.leases = Leases(self, cluster_time_ms=lambda: 0, now=lambda: self.time)
+        self.leases = Leases(self, cluster_time_ms=lambda: 0, now=lambda: self.time, pipes=pipes)
 
     def submit(self, proposal_id, command, *, deadline, settled):
         self.asked.append((decode_command(command).body, settled))

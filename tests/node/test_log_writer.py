@@ -94,30 +94,12 @@ def logged() -> Iterator[Logged]:
 # -- here ------------------------------------------------------------------------------------------
 
 
-def test_what_is_put_before_the_next_iteration_is_one_sync_there(logged):
-    for ticket in (1, 2, 3):
-        logged.put(ticket)
-    assert (logged.store.syncs, logged.tickets) == (0, []), "not before what was sent has left"
-    logged.loop.run()
-    assert (logged.store.syncs, logged.store.here) == (1, 1)
-    assert logged.tickets == [3], "told without another iteration"
-    assert logged.store.last_index == 3
-    assert logged.writer.syncs == 1
-    assert (logged.writer.pending_bytes, logged.writer.stalled_s) == (0, 0)
-
-
-def test_what_is_put_while_a_ticket_is_told_is_the_next_batch(logged):
-    def more(ticket: int) -> None:
-        logged.tickets.append(ticket)
-        if ticket == 1:
-            logged.put(2)
-
-    logged.writer._on_persisted = more
+def test_what_is_put_is_durable_and_told_at_once(logged):
     logged.put(1)
-    logged.loop.run()
-    assert (logged.tickets, logged.writer.pending_bytes) == ([1], 1)
-    logged.loop.run()
-    assert (logged.tickets, logged.store.here) == ([1, 2], 2)
+    assert (logged.store.syncs, logged.store.here, logged.writer.syncs) == (1, 1, 1)
+    assert logged.tickets == [1]
+    assert logged.store.last_index == 1
+    assert (logged.writer.pending_bytes, logged.writer.stalled_s) == (0, 0)
 
 
 def test_a_failed_write_here_is_final(logged):
@@ -137,14 +119,14 @@ def test_a_failed_write_here_is_final(logged):
     assert logged.store.last_index == 1, "nothing more is written, by neither way"
 
 
-def test_a_stop_writes_what_was_to_be_written_here(logged):
-    logged.store.gate.set()
-    logged.put(1)
+def test_nothing_is_written_that_is_put_after_a_stop(logged):
+    logged.occupy()
     logged.put(2)
+    logged.writer.stop()
+    logged.put(3)
+    logged.store.gate.set()
     assert logged.end()
-    logged.loop.run()
-    assert logged.store.last_index == 2
-    assert (logged.store.syncs, logged.store.here) == (1, 0)
+    assert (logged.store.last_index, logged.store.here) == (2, 0)
 
 
 # -- which way -------------------------------------------------------------------------------------
@@ -161,9 +143,9 @@ def test_a_stop_writes_what_was_to_be_written_here(logged):
 )
 def test_what_is_much_goes_to_the_thread(logged, count, data, here):
     logged.store.gate.set()
-    for ticket in range(1, count + 1):
-        logged.put(ticket, data)
-    logged.hear(count)
+    entries = tuple(Entry(index, 1, EntryKind.COMMAND, 7, data) for index in range(1, count + 1))
+    logged.writer.put(Persist(None, entries, 1))
+    logged.hear(1)
     assert logged.store.here == here
     assert logged.store.last_index == count
 

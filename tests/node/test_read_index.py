@@ -17,6 +17,7 @@ from raftdjango.node.peers.batches import Assembly, cut, decode_batch, encode_ba
 from raftdjango.node.peers.links import CONTROL
 from raftdjango.node.peers.peer_pb2 import Batch
 from raftdjango.node.writes.proposals import Reason, Refusal
+from raftdjango.writeset import LEVEL
 from tests.node.nodes import GROUP, PATIENCE_S, Cluster, make_table, wait_until
 from tests.node.test_cluster import followers, write
 
@@ -236,7 +237,7 @@ def test_the_messages_travel_in_both_forms_of_batches_by_the_way_of_heartbeats()
     assert decode_batch(Batch.FromString(encode_batch(items))) == items
     (piece,) = cut(items)
     assert Assembly(1000).add(Batch.FromString(piece).fragment) == items
-    assert all(isinstance(item, CONTROL) for item in items)
+    assert all(type(item) in CONTROL for item in items)
 
 
 def test_a_peer_of_an_earlier_release_sees_nothing_of_them():
@@ -317,6 +318,7 @@ def test_a_refresh_outlives_the_loss_of_the_leader(cluster):
 def test_a_leader_that_does_not_understand_is_asked_by_an_entry(cluster):
     leader, reader = cluster.leader(), followers(cluster)[0]
     group = cluster.nodes[leader].groups[GROUP]
+    wait_until(lambda: group.level == LEVEL, "the entry that raises the level")
     receive = group.consensus.receive
     group.consensus.receive = lambda message: (
         None if isinstance(message, ReadIndex) else receive(message)

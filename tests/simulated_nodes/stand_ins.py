@@ -105,6 +105,19 @@ class NoWorkers:
         return []
 
 
+class NoPipes:
+    """In place of `KeyPipes`: a simulated kill would leave them open."""
+
+    def __init__(self, folder) -> None:
+        pass
+
+    def offer(self, table, keys, index) -> int:
+        return 0
+
+    def close(self) -> None:
+        pass
+
+
 def _import_all() -> None:
     for found in pkgutil.walk_packages(raftdjango.node.__path__, "raftdjango.node."):
         importlib.import_module(found.name)
@@ -128,6 +141,7 @@ def installed(rng: random.Random):
         if module.__dict__.get("SimpleQueue") is queue.SimpleQueue:
             put(module, "SimpleQueue", clockwork.SimpleQueue)
     put(group, "Channel", LocalChannel)
+    put(group, "KeyPipes", NoPipes)
     put(client_socket, "Stream", LocalStream)
     put(transport, "Link", SimulatedLink)
     put(taking, "Caller", BlockingCalls)

@@ -14,11 +14,14 @@ import datetime as dt
 import sqlite3
 from decimal import Decimal
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from itertools import chain
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.core.exceptions import EmptyResultSet
 from django.db import transaction
-from django.db.models import AutoField, BigAutoField, SmallAutoField
+from django.db.backends.sqlite3.operations import DatabaseOperations
+from django.db.models import NOT_PROVIDED, AutoField, BigAutoField, SmallAutoField
 from django.db.models.sql import compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
 from django.db.models.sql.constants import MULTI, NO_RESULTS, ROW_COUNT
@@ -31,8 +34,6 @@ from raftdjango.backends.sqlite3.transactions import commit, pieces
 from raftdjango.writeset import WHERE_LEVEL, ChangeWhere
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.writeset import BlindInsert, Verdict
 
@@ -56,19 +57,38 @@ PLAIN = frozenset(
 )
 """Types of values that can be nothing but a parameter."""
 _SIZED = frozenset({str, bytes, memoryview})
+_COLUMN, _COLUMN_AND_CLASS = attrgetter("column"), attrgetter("column", "__class__")
 
 
-class _TextOnce:
-    """Makes the SQL once: to be read here, and then to be executed by Django's own method."""
+class InsertText(NamedTuple):
+    """What the INSERTs of the same fields have in common."""
 
-    _made: Any = None
+    head: str
+    tail: str
+    row: tuple[str, ...] | None
+    """The placeholders of a row of plain values; None where a field may write its own."""
 
-    def as_sql(self, *args: Any, **kwargs: Any) -> Any:
-        made, self._made = self._made, None
-        return made or super().as_sql(*args, **kwargs)  # type: ignore[misc]
+
+@lru_cache(maxsize=1_000)
+def _insert_text(
+    table: str,
+    fields: tuple[tuple[str, type], ...],
+    returning: tuple[str, ...],
+) -> InsertText:
+    """`fields`: the column and the class of each."""
+    quote = DatabaseOperations(None).quote_name  # type: ignore[arg-type]
+    names = ", ".join(quote(column) for column, _ in fields)
+    answers = ", ".join(f"{quote(table)}.{quote(column)}" for column in returning)
+    # Django's versions call the method differently.
+    is_plain = not any("placeholder" in name for _, kind in fields for name in dir(kind))
+    return InsertText(
+        f"INSERT INTO {quote(table)} ({names}) VALUES (",
+        f") RETURNING {answers}" if returning else ")",
+        ("%s",) * len(fields) if is_plain else None,
+    )
 
 
-class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
+class SQLInsertCompiler(compiler.SQLInsertCompiler):
     """INSERT."""
 
     connection: Any
@@ -77,6 +97,8 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
     """Whose values this statement leaves to the database; the last of its fields from then on."""
     _rows: tuple[list[Any], list[list[Any]]] | None = None
     """Fields and parameters of the SQL made last, when it holds nothing but values."""
+    _made: Any = None
+    """SQL that was made to be read here, for Django's own method to execute."""
 
     def execute_sql(self, returning_fields: Any = None) -> Any:  # type: ignore[override]
         """Insert the rows."""
@@ -109,29 +131,61 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
 
     def _field_without_key(self) -> Any:
         """The auto field whose values this statement leaves to the database."""
-        field = self.query.get_meta().auto_field
+        field = self.query.model._meta.auto_field
         if field is None or id(field) in map(id, self.query.fields):
             return None
         # A subclass may store something else, which SQLite does not count up.
         ordinary = type(field) in ORDINARY_KEYS or field.db_type(self.connection) == "integer"
         return field if ordinary else None
 
+    def as_sql(self) -> Any:  # type: ignore[override]
+        """As Django's, which works out the same text anew for every `create()`."""
+        made, self._made = self._made, None
+        query, key = self.query, self._key_field
+        fields = query.fields
+        if (
+            made
+            or query.on_conflict is not None
+            or not fields
+            or not self.connection.features.can_return_rows_from_bulk_insert
+        ):
+            return made or super().as_sql()
+        rows = []
+        for field in fields:
+            if field.db_default is not NOT_PROVIDED:
+                return super().as_sql()  # Django's versions treat these differently.
+        given = fields if key is None else fields[:-1]
+        read, prepare = self.pre_save_val, self.prepare_value
+        for obj in query.objs:
+            row = [prepare(field, read(field, obj)) for field in given]
+            if key is not None:
+                row.append(None)
+            rows.append(row)
+        text = _insert_text(
+            query.model._meta.db_table,
+            tuple(map(_COLUMN_AND_CLASS, fields)),
+            tuple(map(_COLUMN, self.returning_fields or ())),
+        )
+        parameters = tuple(chain.from_iterable(rows))
+        if text.row is not None and PLAIN.issuperset(map(type, parameters)):
+            self._rows, placeholders = (fields, rows), [text.row] * len(rows)
+        else:
+            placeholders, rows = self.assemble_as_sql(fields, rows)
+            parameters = tuple(chain.from_iterable(rows))
+        return [(text.head + "), (".join(map(", ".join, placeholders)) + text.tail, parameters)]
+
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
         """Placeholders and parameters; remembered when all are values."""
         if self._key_field is not None:
             assert fields[-1] is self._key_field
             value_rows = [[*row[:-1], None] for row in value_rows]
-        if fields[0] is not None and _nothing_but_values(fields, value_rows):
-            param_rows = [list(row) for row in value_rows]
-            # A copy: the caller goes on to append to it.
-            self._rows = (list(fields), list(param_rows))
-            return [("%s",) * len(fields)] * len(param_rows), param_rows
         placeholder_rows, param_rows = super().assemble_as_sql(fields, value_rows)
         plain = ("%s",) * len(fields)
         literal = fields[0] is not None and all(
             tuple(placeholders) == plain and len(parameters) == len(plain)
             for placeholders, parameters in zip(placeholder_rows, param_rows, strict=True)
         )
+        # Copies: Django goes on to append to its list.
         self._rows = (list(fields), list(param_rows)) if literal else None
         return placeholder_rows, param_rows
 
@@ -159,25 +213,29 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
         replication: Replication = self.connection.replication
         if self._key_field is not None and replication.client.level() < LEVEL_OF_KEYS:
             return ()
-        columns = tuple([field.column for field in fields])
-        shape = replication.insert_shape(self.query.get_meta().db_table, columns)
+        shape = replication.insert_shape(
+            self.query.model._meta.db_table, tuple(map(_COLUMN, fields))
+        )
         if shape is None:
             return ()
-        returning = [field.column for field in self.returning_fields or ()]
-        if returning and self._known_keys() is not None:
-            returning = []
-        operations = [blind.insert_operation(shape, row, returning) for row in rows]
-        return () if None in operations else tuple(operations)  # type: ignore[arg-type]
+        is_known = self._key_field is None and self._known_keys() is not None
+        returning = () if is_known else tuple(map(_COLUMN, self.returning_fields or ()))
+        operations = []
+        for row in rows:
+            if (operation := blind.insert_operation(shape, row, returning)) is None:
+                return ()
+            operations.append(operation)
+        return tuple(operations)
 
     def _returns_key_alone(self) -> bool:
-        auto_field, asked = self.query.get_meta().auto_field, self.returning_fields or ()
+        auto_field, asked = self.query.model._meta.auto_field, self.returning_fields or ()
         return auto_field is not None and len(asked) == 1 and asked[0].column == auto_field.column
 
     def _known_keys(self) -> Any:
         """The answer where it is only the integer key, which is stored as it was given."""
         if self._key_field is not None or not self._returns_key_alone():
             return None
-        auto_field = self.query.get_meta().auto_field
+        auto_field = self.query.model._meta.auto_field
         assert self._rows
         fields, rows = self._rows
         place = [field.column for field in fields].index(auto_field.column)
@@ -207,19 +265,6 @@ class SQLInsertCompiler(_TextOnce, compiler.SQLInsertCompiler):
         return list(answer)
 
 
-def _nothing_but_values(fields: Sequence[Any], value_rows: Sequence[Sequence[Any]]) -> bool:
-    """Whether Django cannot but write a placeholder for each value; False where it has to be asked."""
-    if any(map(_has_placeholder, map(type, fields))):
-        return False
-    return all(PLAIN.issuperset(map(type, row)) for row in value_rows)
-
-
-@lru_cache(maxsize=1_000)
-def _has_placeholder(field: type) -> bool:
-    """Whether fields of this type may write their own placeholders, however Django calls that."""
-    return any("placeholder" in name for name in dir(field))
-
-
 def as_driver_returns(value: Any, declared_type: str | None) -> Any:
     """A storage value as the driver gives it for a column of that declared type."""
     if value is None or not declared_type:
@@ -231,11 +276,17 @@ def as_driver_returns(value: Any, declared_type: str | None) -> Any:
     return convert(value if isinstance(value, bytes) else str(value).encode())
 
 
-class _ByKey(_TextOnce):
+class _ByKey:
     """What UPDATE and DELETE have in common."""
 
     connection: Any
     query: Any
+    _made: Any = None
+    """SQL that was made to be read here, for Django's own method to execute."""
+
+    def as_sql(self, *args: Any, **kwargs: Any) -> Any:
+        made, self._made = self._made, None
+        return made or super().as_sql(*args, **kwargs)  # type: ignore[misc]
 
     def _by_key(self, result_type: str, read: Any, execute: Any) -> Any:
         """Propose the statement as `read` reads it, or `execute` it."""

@@ -164,7 +164,7 @@ class Replication:
         execute wrappers, queries not logged, rows not travelling as statements.
         """
         self.wrapper.ensure_connection()
-        return self.in_autocommit() and not self.nested.keeps_rows and self._is_unobserved()
+        return self.in_autocommit() and not self.nested.keeps_rows and self.is_unobserved()
 
     def begins_block(self) -> bool:
         """Whether a statement now would be the first of a block, and need not be executed here."""
@@ -173,10 +173,11 @@ class Replication:
             and not self.nested.active
             and not self.transaction.block.script.steps
             and self.transaction.block.script.complete
-            and self._is_unobserved()
+            and self.is_unobserved()
         )
 
-    def _is_unobserved(self) -> bool:
+    def is_unobserved(self) -> bool:
+        """Whether a statement need not pass Django's cursor."""
         wrapper = self.wrapper
         return (
             not wrapper.execute_wrappers
@@ -200,12 +201,13 @@ class Replication:
 
     def insert_shape(self, name: str, columns: tuple[str, ...]) -> InsertShape | None:
         """How an INSERT of these columns can go blind; None if it has to be executed."""
-        table = self.table(name)
+        if self.capture.schema_version is None:
+            self.table(name)  # This forgets the shapes of an older schema.
         shapes = self.capture.insert_shapes
         try:
             return shapes[name, columns]
         except KeyError:
-            shape = None
+            table, shape = self.table(name), None
             if table is not None and not self.has_triggers(table.name):
                 with self.transaction.undisturbed():
                     spec = self.capture.spec(strip_quotes(name))

@@ -17,12 +17,12 @@ import threading
 import time
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from itertools import chain
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
-from raftcore.types import EntryKind
+from raftcore.types import EntryKind, data_bytes
 from raftdjango.applier import EnvironmentFault, Locked, LogEntry
 from raftdjango.applier.winners import Winners
 from raftdjango.node.limits import (
@@ -34,6 +34,7 @@ from raftdjango.node.limits import (
     APPLY_HERE_S,
 )
 from raftdjango.node.pace import Pace
+from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
     import asyncio
@@ -50,7 +51,7 @@ THREAD_IN_A_ROW = 2
 which SQLite begins its write-ahead log anew."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class AppliedBatch:
     """What one call of the applier came to."""
 
@@ -98,9 +99,6 @@ class ApplierRunner:
         self._on_fault = on_fault
         self._on_foreseen = on_foreseen
         self._now = now
-        self._waiting: list[Entry] = []
-        """Put, and not handed to a thread yet; the loop's own."""
-        self._scheduled = False
         self._batches = THREAD_IN_A_ROW
         self._pace = Pace(APPLY_HERE_S)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
@@ -135,20 +133,23 @@ class ApplierRunner:
         self._thread.start()
 
     def put(self, entries: Sequence[Entry]) -> None:
-        """Queue committed entries; called on the loop, never blocks.
-
-        They are begun no earlier than in the loop's next iteration, when what was sent before has
-        left.
-        """
+        """Apply committed entries now, or have the thread apply them; called on the loop."""
         if self._ended:
             return
-        self._put_bytes += _size(entries)
-        self._waiting.extend(entries)
-        if not self._is_thread_idle:
-            self._give()
-        elif not self._scheduled:
-            self._scheduled = True
-            self._loop.call_soon(self._begin)
+        size = data_bytes(entries)
+        self._put_bytes += size
+        if self._heard == self._given:  # The thread is idle, so the applier is the loop's.
+            number, self._batches = self._batches % APPLY_HERE_IN_A_ROW, self._batches + 1
+            if (
+                number >= THREAD_IN_A_ROW
+                and self._pace.is_fast
+                and len(entries) <= APPLY_HERE_ENTRIES_MAX
+                and size <= APPLY_HERE_BYTES_MAX
+                and self._apply_here(entries)
+            ):
+                return
+        self._given = entries[-1].index
+        self._queue.put(entries)
 
     @property
     def pending_bytes(self) -> int:
@@ -171,49 +172,20 @@ class ApplierRunner:
 
     # -- on the loop ---------------------------------------------------------------------------
 
-    @property
-    def _is_thread_idle(self) -> bool:
-        """Whether the loop has heard of all that the thread was given: the applier is the loop's."""
-        return self._heard == self._given
-
-    def _begin(self) -> None:
-        self._scheduled = False
-        if self._ended or not self._waiting:
-            return
-        number, self._batches = self._batches % APPLY_HERE_IN_A_ROW, self._batches + 1
-        if (
-            number < THREAD_IN_A_ROW
-            or not self._is_thread_idle
-            or not self._pace.is_fast
-            or len(self._waiting) > APPLY_HERE_ENTRIES_MAX
-            or _size(self._waiting) > APPLY_HERE_BYTES_MAX
-            or not self._apply_here()
-        ):
-            self._give()
-
-    def _apply_here(self) -> bool:
-        """Apply what waits; False: it cannot be done at once, and nothing of it was."""
+    def _apply_here(self, batch: Sequence[Entry]) -> bool:
+        """False: it cannot be done at once, and nothing of it was."""
         begun = self._now()
-        batch = self._waiting
         try:
-            applied = self._applier.apply_at_once([log_entry(entry) for entry in batch])
+            applied = self._applier.apply_at_once(log_entries(batch))
             if applied is None:
                 return False
             done = self._account(batch, applied)
         except BaseException as error:
             self._fail(error)
             return True
-        self._waiting = []
         self._pace.took(self._now() - begun)
         self._hand_out(done)
         return True
-
-    def _give(self) -> None:
-        """Have the thread apply what waits."""
-        if self._waiting:
-            self._given = self._waiting[-1].index
-            self._queue.put(self._waiting)
-            self._waiting = []
 
     def _deliver(self) -> None:
         # Cleared first: a batch done from here on posts anew, and none is lost.
@@ -234,7 +206,6 @@ class ApplierRunner:
 
     def _fail(self, error: BaseException) -> None:
         self._ended = True
-        self._waiting = []
         # Not pending any more: a leader that cannot apply goes on appending for the others.
         self._put_bytes = self._done_bytes
         self._on_fault(error)
@@ -281,7 +252,7 @@ class ApplierRunner:
             return False
         if self._looked_at != (applied, waiting[-1].index):
             self._looked_at = applied, waiting[-1].index
-            foreseen = self._applier.foresee([log_entry(entry) for entry in waiting])
+            foreseen = self._applier.foresee(log_entries(waiting))
             self._unhurried = len(foreseen) == len(waiting)
             if news := [each for each in foreseen if each.index > self._foreseen]:
                 self._foreseen = news[-1].index
@@ -293,7 +264,7 @@ class ApplierRunner:
         while batch:
             self._batch = batch
             try:
-                applied = self._applier.apply_batch([log_entry(entry) for entry in batch])
+                applied = self._applier.apply_batch(log_entries(batch))
             except EnvironmentFault as fault:
                 count = len(fault.applied)
                 if count:
@@ -323,17 +294,17 @@ class ApplierRunner:
 
     # -- on whichever has entries --------------------------------------------------------------
 
-    def _account(self, batch: list[Entry], applied: list[Applied]) -> AppliedBatch:
-        self._done_bytes += _size(batch)
-        last = batch[-1]
+    def _account(self, batch: Sequence[Entry], applied: list[Applied]) -> AppliedBatch:
+        self._done_bytes += data_bytes(batch)
+        applier, last = self._applier, batch[-1]
         for entry, done in zip(batch, applied, strict=True):
             self.winners.note(entry.index, entry.data, done.verdict)
-        state = self._applier.state
+        state = applier.state
         cluster_id = state.cluster_id or b""
-        members = self._members() if self._applier.members_changed else ()
-        self._applier.members_changed = False
-        hand_over_to, self._applier.hand_over_to = self._applier.hand_over_to, ""
-        given_keys, self._applier.given_keys = self._applier.given_keys, {}
+        members = self._members() if applier.members_changed else ()
+        applier.members_changed = False
+        hand_over_to, applier.hand_over_to = applier.hand_over_to, ""
+        given_keys, applier.given_keys = applier.given_keys, {}
         return AppliedBatch(
             applied,
             last.index,
@@ -347,11 +318,10 @@ class ApplierRunner:
         )
 
 
-def _size(entries: Iterable[Entry]) -> int:
-    return sum(len(entry.data) for entry in entries)
-
-
-def log_entry(entry: Entry) -> LogEntry:
-    """As the applier takes it."""
-    command = entry.data if entry.kind is EntryKind.COMMAND else None
-    return LogEntry(entry.index, entry.term, entry.time_ms, command)
+def log_entries(entries: Iterable[Entry]) -> list[LogEntry]:
+    """As the applier takes them."""
+    command = EntryKind.COMMAND
+    return [
+        LogEntry(each.index, each.term, each.time_ms, each.data if each.kind is command else None)
+        for each in entries
+    ]

@@ -15,6 +15,7 @@ import time
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
+from raftcore.types import data_bytes
 from raftdjango.node.limits import LOG_HERE_BYTES_MAX, LOG_HERE_ENTRIES_MAX, LOG_HERE_S
 from raftdjango.node.pace import Pace
 
@@ -45,9 +46,6 @@ class LogWriter:
         self._on_persisted = on_persisted
         self._on_failure = on_failure
         self._now = now
-        self._waiting: list[Persist] = []
-        """Put, and not handed to the thread yet; the loop's own."""
-        self._scheduled = False
         self._queue: SimpleQueue[Persist | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._given = 0
@@ -69,21 +67,29 @@ class LogWriter:
         self._thread.start()
 
     def put(self, effect: Persist) -> None:
-        """Queue one write; called on the loop, never blocks.
-
-        It begins no earlier than in the loop's next iteration, when what was sent before has left.
-        """
+        """Write now, or have the thread write; called on the loop."""
         if self._ended:
             return
-        self._put_bytes += _size((effect,))
-        if not self._busy_since:
-            self._busy_since = self._now()
-        self._waiting.append(effect)
-        if not self._is_thread_idle:
-            self._give()
-        elif not self._scheduled:
-            self._scheduled = True
-            self._loop.call_soon(self._begin)
+        size = data_bytes(effect.entries)
+        self._put_bytes += size
+        if not (
+            self._heard == self._given  # The thread is idle, so the store is the loop's.
+            and self._pace.is_fast
+            and len(effect.entries) <= LOG_HERE_ENTRIES_MAX
+            and size <= LOG_HERE_BYTES_MAX
+            and self._store.has_room(size)
+        ):
+            self._busy_since = self._busy_since or self._now()
+            self._given = effect.ticket
+            self._queue.put(effect)
+            return
+        try:
+            self._write((effect,), size)
+        except BaseException as error:
+            self._fail(error)
+            return
+        self._busy_since = 0.0
+        self._on_persisted(effect.ticket)
 
     @property
     def pending_bytes(self) -> int:
@@ -98,9 +104,7 @@ class LogWriter:
 
     def stop(self) -> None:
         """Take nothing more; what was put is written by the thread.  Called on the loop."""
-        if not self._ended:
-            self._ended = True
-            self._give()
+        self._ended = True
         self._queue.put(None)
 
     def join(self, timeout_s: float) -> bool:
@@ -111,51 +115,13 @@ class LogWriter:
 
     # -- on the loop ---------------------------------------------------------------------------
 
-    @property
-    def _is_thread_idle(self) -> bool:
-        """Whether the loop has heard of all that the thread was given: the store is the loop's."""
-        return self._heard == self._given
-
-    def _begin(self) -> None:
-        self._scheduled = False
-        if not self._waiting or self._ended:
-            return
-        if not self._may_write_here():
-            self._give()
-            return
-        batch, self._waiting = self._waiting, []
-        try:
-            self._write(batch)
-        except BaseException as error:
-            self._ended = True
-            self._on_failure(error)
-            return
-        self._busy_since = 0.0
-        self._on_persisted(batch[-1].ticket)
-
-    def _may_write_here(self) -> bool:
-        return (
-            self._is_thread_idle
-            and self._pace.is_fast
-            and sum(len(effect.entries) for effect in self._waiting) <= LOG_HERE_ENTRIES_MAX
-            and (size := _size(self._waiting)) <= LOG_HERE_BYTES_MAX
-            and self._store.has_room(size)
-        )
-
-    def _give(self) -> None:
-        """Have the thread write what waits."""
-        for effect in self._waiting:
-            self._given = effect.ticket
-            self._queue.put(effect)
-        self._waiting.clear()
-
     def _deliver(self) -> None:
         # Cleared before the ticket is read: a later ticket then posts anew, and none is lost.
         self._posted = False
         self._heard = self._persisted
         self._on_persisted(self._heard)
 
-    def _deliver_failure(self, error: BaseException) -> None:
+    def _fail(self, error: BaseException) -> None:
         self._ended = True
         self._on_failure(error)
 
@@ -164,14 +130,14 @@ class LogWriter:
     def _run(self) -> None:
         try:
             while (batch := self._take()) is not None:
-                self._write(batch)
+                self._write(batch, sum(data_bytes(effect.entries) for effect in batch))
                 self._busy_since = 0.0 if self._queue.empty() else self._now()
                 self._persisted = batch[-1].ticket
                 if not self._posted:
                     self._posted = True
                     self._post(self._deliver)
         except BaseException as error:
-            self._post(self._deliver_failure, error)
+            self._post(self._fail, error)
 
     def _take(self) -> list[Persist] | None:
         """Everything pending, at least one; None at the end."""
@@ -198,18 +164,13 @@ class LogWriter:
 
     # -- on whichever has work -----------------------------------------------------------------
 
-    def _write(self, batch: Sequence[Persist]) -> None:
+    def _write(self, batch: Sequence[Persist], size: int) -> None:
         self._busy_since = begun = self._now()
         for effect in batch:
             self._store.append(effect.hard_state, effect.entries)
         self._store.sync()
         self.syncs += 1
-        size = _size(batch)
         self._done_bytes += size
         # A large batch takes its time on any disk: it says nothing.
         if size <= LOG_HERE_BYTES_MAX:
             self._pace.took(self._now() - begun)
-
-
-def _size(batch: Sequence[Persist]) -> int:
-    return sum(len(entry.data) for effect in batch for entry in effect.entries)

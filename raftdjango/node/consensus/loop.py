@@ -1,13 +1,14 @@
 """The consensus loop of one group: feeds the core and carries out its effects.
 
-The core is fed as things arrive; its effects are taken once per iteration of the event loop, after
-everything that was ready in that iteration has been fed.  So batches grow by themselves under load, and
-nothing waits for a batch to fill.
+The core is fed as things arrive.  Its effects are taken in one *step* after everything that was ready in that
+iteration of the event loop has been fed.  A step sends, writes the log and applies.
+
+A step costs nearly the same for one entry as for ten.  So proposals that come while earlier entries wait for
+their commit wait for it, too, and leave together (group commit).  A single writer never waits.
 """
 
 from __future__ import annotations
 
-import logging
 import time
 from collections import deque
 from typing import TYPE_CHECKING
@@ -22,6 +23,8 @@ from raftcore.effects import (
     Send,
     SendSnapshot,
 )
+from raftcore.messages import AppendEntriesResponse
+from raftcore.types import Role
 
 if TYPE_CHECKING:
     import asyncio
@@ -32,10 +35,10 @@ if TYPE_CHECKING:
     from raftcore.messages import Message
     from raftcore.types import Entry
 
-logger = logging.getLogger("raftdjango.node")
-
 HELD_SENDS_MAX = 65_536
 """Messages that wait for the disk; the oldest are dropped, as a network might."""
+GROUP_COMMIT_S = 0.005
+"""Longest wait of a proposal for the commit of earlier entries: over long distances several batches travel."""
 
 
 def monotonic_ms() -> int:
@@ -61,7 +64,7 @@ class Consensus:
         on_reads: Callable[[Sequence[ReadReady | ReadRefused]], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """`flush` has what was sent leave: after it the loop may be held up by the disk."""
+        """`send` only queues, until `flush`.  `persist` and `apply` may do the work and report it at once."""
         self.core = core
         self._loop = loop
         self._persist = persist
@@ -79,6 +82,13 @@ class Consensus:
         self._held_sends: deque[Send] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0
+        self._group_timer: asyncio.TimerHandle | None = None
+        self._written_index = 0
+        """The last entry that was given to the log."""
+        self._offered_index = core.applied_index
+        """The last entry that was given to the applier."""
+        self._reads = 0
+        """Without an outcome yet."""
 
     def start(self) -> None:
         """Take the core's first effects and arm its timer."""
@@ -97,6 +107,13 @@ class Consensus:
             self._step_scheduled = True
             self._loop.call_soon(self._step)
 
+    def touch_with_commit(self) -> None:
+        """As `touch`; but while entries wait for their commit, the step that follows the commit will do."""
+        if not self._offered_index == self.core.commit_index < self._written_index:
+            self.touch()
+        elif self._group_timer is None:
+            self._group_timer = self._loop.call_later(GROUP_COMMIT_S, self.touch)
+
     def receive(self, message: Message) -> None:
         """Feed a peer's message."""
         if self.stopped:
@@ -105,7 +122,11 @@ class Consensus:
             self.core.receive(message, monotonic_ms())
         except Exception as error:
             self._fail(error)
-        self.touch()
+        is_ack = type(message) is AppendEntriesResponse and message.success
+        if is_ack and self.core.role is Role.LEADER:
+            self.touch_with_commit()
+        else:
+            self.touch()
 
     def peer_gone(self, peer: str) -> None:
         """A peer's process has ended, most likely."""
@@ -117,19 +138,23 @@ class Consensus:
         """Workers of this peer wait for entries."""
         if not self.stopped:
             self.core.hurry(peer, monotonic_ms())
-            self.touch()
+            self.touch_with_commit()
 
     def persisted(self, ticket: int) -> None:
         """Everything up to `ticket` is durable."""
         if self.stopped:
             return
         self._persisted = ticket
+        core = self.core
+        counts_own_vote = core.role is Role.CANDIDATE
         try:
-            self.core.persisted(ticket, monotonic_ms())
-            self._release()
+            if self._held_sends:
+                self._release()
+            core.persisted(ticket, monotonic_ms())
         except Exception as error:
             self._fail(error)
-        self.touch()
+        if counts_own_vote or core.commit_index > self._offered_index:
+            self.touch()
 
     def applied(self, index: int) -> None:
         """The database has all up to `index`."""
@@ -139,16 +164,21 @@ class Consensus:
             self.core.applied(index)
         except Exception as error:
             self._fail(error)
-        self.touch()
+        if self._reads or self.core.commit_index > self._offered_index:
+            self.touch()
 
     def read_index(self) -> int:
         """Begin a read; `on_reads` is told what became of this number."""
         number = self.core.read_index(monotonic_ms())
+        self._reads += 1
         self.touch()
         return number
 
     def _step(self) -> None:
         self._step_scheduled = False
+        if self._group_timer is not None:
+            self._group_timer.cancel()
+            self._group_timer = None
         if self.stopped:
             return
         try:
@@ -158,38 +188,48 @@ class Consensus:
             self._fail(error)
 
     def _carry_out(self, effects: Sequence[Effect]) -> None:
-        # What peers are to write leaves before this node begins to write it, too.
-        has_sent = False
+        """Messages first, so that peers work while this node waits for its disk."""
+        work: list[Persist | Apply] = []
+        others: list[Effect] = []
         for effect in effects:
-            if isinstance(effect, Send):
+            if type(effect) is Send:
                 if effect.after <= self._persisted:
                     self._send(effect.to, effect.message)
-                    has_sent = True
                 else:
                     self._hold(effect)
-        if has_sent:
-            self._flush()
+            elif type(effect) is Persist:
+                work.append(effect)
+                if effect.entries:
+                    self._written_index = effect.entries[-1].index
+            elif type(effect) is Apply:
+                work.append(effect)
+                self._offered_index = effect.entries[-1].index
+            else:
+                others.append(effect)
+        self._flush()
+        if others:
+            self._tell(others)
+        self._arm()
+        for effect in work:
+            if isinstance(effect, Persist):
+                self._persist(effect)
+            else:
+                self._apply(effect.entries)
+
+    def _tell(self, effects: Sequence[Effect]) -> None:
         reads: list[ReadReady | ReadRefused] = []
         for effect in effects:
-            if isinstance(effect, Apply):
-                self._apply(effect.entries)
-            elif isinstance(effect, (ReadReady, ReadRefused)):
+            if isinstance(effect, (ReadReady, ReadRefused)):
                 reads.append(effect)
-            elif not isinstance(effect, Send):
-                self._carry_out_now(effect)
+            elif isinstance(effect, RoleChanged):
+                self._on_role(effect)
+            elif isinstance(effect, Compact):
+                self._compact(effect)
+            elif isinstance(effect, SendSnapshot):
+                self._on_lacking(effect)
         if reads:
+            self._reads -= len(reads)
             self._on_reads(reads)
-        self._arm()
-
-    def _carry_out_now(self, effect: Effect) -> None:
-        if isinstance(effect, Persist):
-            self._persist(effect)
-        elif isinstance(effect, RoleChanged):
-            self._on_role(effect)
-        elif isinstance(effect, Compact):
-            self._compact(effect)
-        elif isinstance(effect, SendSnapshot):
-            self._on_lacking(effect)
 
     def _hold(self, send: Send) -> None:
         self._held_sends.append(send)
@@ -197,14 +237,13 @@ class Consensus:
             self._held_sends.popleft()
 
     def _release(self) -> None:
-        if self._held_sends:
-            sends, self._held_sends = self._held_sends, deque()
-            for send in sends:
-                if send.after <= self._persisted:
-                    self._send(send.to, send.message)
-                else:
-                    self._held_sends.append(send)
-            self._flush()
+        sends, self._held_sends = self._held_sends, deque()
+        for send in sends:
+            if send.after <= self._persisted:
+                self._send(send.to, send.message)
+            else:
+                self._held_sends.append(send)
+        self._flush()
 
     def _arm(self) -> None:
         """Have the timer fire no later than the core wants; earlier is harmless and spares work."""

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from raftcore.codec import decode_message, encode_message
 from raftcore.errors import Malformed
 from raftcore.messages import AppendEntries, ReadIndex, ReadIndexResponse
-from raftcore.types import EntryKind
+from raftcore.types import EntryKind, data_bytes
 from raftdjango.node.peers import peer_pb2 as pb
 from raftdjango.node.peers.port import Forward
 
@@ -41,10 +41,10 @@ ITEM_BYTES = 64
 def size_of(item: PeerItem) -> int:
     """About how many bytes `item` takes on the wire."""
     if isinstance(item, AppendEntries):
-        return ITEM_BYTES + sum(len(entry.data) + ITEM_BYTES for entry in item.entries)
+        return ITEM_BYTES + ITEM_BYTES * len(item.entries) + data_bytes(item.entries)
     if isinstance(item, Forward):
         return ITEM_BYTES + len(item.command)
-    if isinstance(item, pb.MemberFacts | pb.Turn):
+    if isinstance(item, (pb.MemberFacts, pb.Turn)):
         return ITEM_BYTES + item.ByteSize()
     return ITEM_BYTES
 
@@ -75,12 +75,17 @@ def encode_batch(items: Iterable[PeerItem], *, forming: Nodes = ()) -> bytes:
 
 def decode_batch(batch: pb.Batch) -> list[PeerItem]:
     """The items of a batch; raises `raftcore.errors.Malformed`."""
-    items: list[PeerItem] = [decode_message(data) for data in (*batch.raft, *batch.later)]
-    items.extend([Forward(each.proposal_id, each.command) for each in batch.forwards])
-    items.extend(batch.answers)
-    items.extend(batch.turns)
-    if batch.HasField("facts"):
-        items.append(batch.facts)
+    items: list[PeerItem] = []
+    for field, value in batch.ListFields():  # Mostly there is one.
+        match field.name:
+            case "raft" | "later":
+                items += map(decode_message, value[:])
+            case "forwards":
+                items += [Forward(each.proposal_id, each.command) for each in value[:]]
+            case "answers" | "turns":
+                items += value[:]
+            case "facts":
+                items.append(value)
     return items
 
 

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-CONTROL = (
+CONTROL = {
     Heartbeat,
     HeartbeatResponse,
     PreVote,
@@ -55,7 +55,7 @@ CONTROL = (
     ReadIndex,
     ReadIndexResponse,
     MemberFacts,
-)
+}
 CONTROL_BYTES_MAX = 1024 * 1024
 BATCH_BYTES = 256 * 1024
 """A batch takes no further items here; a longer one, of one item, is cut into pieces."""
@@ -119,11 +119,11 @@ class Link:
             writer.transport.abort()
 
     def send(self, item: PeerItem) -> None:
-        """Queue `item`; it leaves with all else of this iteration."""
-        (self.control if isinstance(item, CONTROL) else self.entries).send(item)
+        """Keep `item` for the next `flush`."""
+        (self.control if type(item) in CONTROL else self.entries).send(item)
 
     def flush(self) -> None:
-        """Send now, rather than at the next iteration of the loop."""
+        """Have what is queued leave."""
         self.control.flush()
         self.entries.flush()
 
@@ -157,7 +157,6 @@ class Way:
         self._jitter = random.Random()  # noqa: S311 - spreads retries, guards nothing
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[None] | None = None
-        self._flush_is_due = False
         self._queue: list[PeerItem] = []
         self._queue_bytes = 0
         self._posted: list[PeerItem] = []
@@ -195,13 +194,6 @@ class Way:
             return
         self._queue.append(item)
         self._queue_bytes += size
-        if not self._flush_is_due and self._loop is not None:
-            self._flush_is_due = True
-            self._loop.call_soon(self._flush_due)
-
-    def _flush_due(self) -> None:
-        self._flush_is_due = False
-        self.flush()
 
     def flush(self) -> None:
         """Write what is queued, as far as a stream takes it."""

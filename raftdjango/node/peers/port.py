@@ -29,7 +29,10 @@ class PeerTransport(Protocol):
     """Carries items to peers, at most once each, in any order, or not at all."""
 
     def send(self, to: NodeId, item: PeerItem) -> None:
-        """Queue an item; called on the loop, never blocks, drops when full."""
+        """As `queue`, and have it leave with all else of this iteration of the loop."""
+
+    def queue(self, to: NodeId, item: PeerItem) -> None:
+        """Keep an item for the next `flush`; called on the loop, never blocks, drops when full."""
 
     def flush(self) -> None:
         """Have what is queued leave now, as far as it may; called on the loop, never blocks."""

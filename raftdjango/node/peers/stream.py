@@ -76,7 +76,7 @@ class Stream(asyncio.Protocol):
         self._owner = owner
         self._sender = sender
         self._told: PeerIdentity | None = None
-        self._out_key, self._in_key = keys
+        self._out_key, self._in_key = (blake2b(key=key, digest_size=16) for key in keys)
         self._sent = self._received = 0
         self._buffer = bytearray()
         self._assembly = Assembly(large_bytes_max)
@@ -204,6 +204,7 @@ class Stream(asyncio.Protocol):
             self.end("error", "this node failed to take a batch, see above")
 
 
-def _mac(key: bytes, counter: int, batch: bytes) -> bytes:
-    covered = COVERED.pack(len(batch), counter)
-    return blake2b(covered + batch, key=key, digest_size=16).digest()
+def _mac(key: blake2b, counter: int, batch: bytes) -> bytes:
+    mac = key.copy()
+    mac.update(COVERED.pack(len(batch), counter) + batch)
+    return mac.digest()

@@ -3,7 +3,7 @@
 Everything here runs on the loop.
 Items are carried at most once and may be lost, reordered or late; Raft is made for that.
 
-The way of a message: `Transport.send`, `Way.flush`, `Stream.write`; on the other node `Stream.data_received`,
+The way of a message: `Transport.queue`, `Way.flush`, `Stream.write`; on the other node `Stream.data_received`,
 `Transport.take`, `Receiver.on_batch`.
 """
 
@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, get_args
 
+from raftcore.messages import Message
 from raftdjango.node.database import MemberRow
 from raftdjango.node.forming.decisions import NO_MEMBER, PeerRefused
 from raftdjango.node.peers.batches import (
@@ -25,8 +26,7 @@ from raftdjango.node.peers.batches import (
 )
 from raftdjango.node.peers.calls import Peer
 from raftdjango.node.peers.links import Link
-from raftdjango.node.peers.peer_pb2 import Batch, ForwardAnswer, Fragment, MemberFacts, Turn
-from raftdjango.node.peers.port import Forward
+from raftdjango.node.peers.peer_pb2 import Batch, Fragment
 from raftdjango.node.peers.signing import Signer
 from raftdjango.writeset import MemberRole, member_name
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from asyncio import StreamWriter
     from collections.abc import Sequence
 
-    from raftcore.messages import Message
     from raftdjango.conf import Settings
     from raftdjango.node.forming.decisions import Forming, Nodes
     from raftdjango.node.peers.calls import CallRefused
@@ -43,16 +42,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-NOT_RAFT = (Forward, ForwardAnswer, MemberFacts, Turn)
-"""Items that have no say in elections: `Forming` judges messages of the core only."""
-
-
-def _speaker(message: Message) -> str:
-    """The member of the consensus that says this."""
-    for role in ("leader", "follower", "candidate", "voter", "member"):
-        if (speaker := getattr(message, role, None)) is not None:
-            return str(speaker)
-    raise TypeError(f"{type(message).__name__} does not say whose it is.")
+_SPEAKERS = {
+    kind: next(
+        role
+        for role in ("leader", "follower", "candidate", "voter", "member")
+        if hasattr(kind, role)
+    )
+    for kind in get_args(Message)
+}
+"""By the kind of a message of the core: the field that names its sender.  `Forming` judges only these
+items: the others have no say in elections."""
 
 
 def messages_path(group: str) -> str:
@@ -91,6 +90,8 @@ class Transport:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._links: dict[str, Link] = {}
         """By name."""
+        self._unflushed: dict[Link, None] = {}
+        self._flush_is_due = False
         self._strangers: dict[str, str] = {}
         """Why nodes that are no members were refused, by name: it is told once."""
         self._assemblies: dict[str, Assembly] = {}
@@ -131,17 +132,27 @@ class Transport:
     # -- out -----------------------------------------------------------------------------------
 
     def send(self, to: str, item: PeerItem) -> None:
-        """Queue `item`; called on the loop, never blocks, drops the oldest when full."""
+        """As `queue`, and have it leave with all else of this iteration of the loop."""
+        self.queue(to, item)
+        if not self._flush_is_due and self._loop is not None:
+            self._flush_is_due = True
+            self._loop.call_soon(self.flush)
+
+    def queue(self, to: str, item: Any) -> None:
+        """Keep `item` for the next `flush`; called on the loop, never blocks, drops it when full."""
         name = member_name(to)
         link = self._links.get(name)
         if link is None or self.forming.members[name].node_id != to:
             return  # Another machine has taken that member's place.
-        if isinstance(item, NOT_RAFT) or self.forming.lets_out(item):
+        if type(item) not in _SPEAKERS or self.forming.lets_out(item):
             link.send(item)
+            self._unflushed[link] = None
 
     def flush(self) -> None:
-        """Have what was sent leave with this iteration of the loop."""
-        for link in self._links.values():
+        """Have what is queued leave now."""
+        self._flush_is_due = False
+        links, self._unflushed = self._unflushed, {}
+        for link in links:
             link.flush()
 
     # -- in ------------------------------------------------------------------------------------
@@ -197,13 +208,15 @@ class Transport:
         """Hand the node what `sender` may say of this; raises `PeerRefused` if that is nothing."""
         self.admit(sender)
         member = self._member(sender.node_id)
-        allowed = [
-            item
-            for item in items
-            if isinstance(item, NOT_RAFT)
+        allowed = []
+        item: Any
+        for item in items:
+            role = _SPEAKERS.get(type(item))
             # A machine that lost its disk and is let in anew has forgotten what it voted under its old name.
-            or (_speaker(item) == member and self.forming.lets_in(sender, item))
-        ]
+            if role is None or (
+                getattr(item, role) == member and self.forming.lets_in(sender, item)
+            ):
+                allowed.append(item)
         if allowed:
             self._receiver.on_batch(member, allowed)
 

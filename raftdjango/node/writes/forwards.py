@@ -12,6 +12,7 @@ from raftdjango.node.writes.intake import NotAppended, Placement
 if TYPE_CHECKING:
     from raftdjango.node.peers.port import Forward, PeerTransport
 
+_ACCEPTED = ForwardAnswer.ACCEPTED
 _RESULTS = {
     NotAppended.BUSY: ForwardAnswer.BUSY,
     NotAppended.HELD: ForwardAnswer.BUSY,
@@ -65,13 +66,18 @@ class Forwards:
             self.let_go(proposal_id)
 
     def _answer(self, sender: str, proposal_id: bytes, placement: Placement) -> None:
-        answer = ForwardAnswer(proposal_id=proposal_id)
+        transport = self._view.transport
         if isinstance(placement, NotAppended):
-            answer.result = _RESULTS[placement]
+            transport.send(
+                sender, ForwardAnswer(proposal_id=proposal_id, result=_RESULTS[placement])
+            )
         else:
-            answer.result = ForwardAnswer.ACCEPTED
-            answer.index, answer.term = placement
-        self._view.transport.send(sender, answer)
+            index, term = placement
+            # It leaves with the entry.
+            transport.queue(
+                sender,
+                ForwardAnswer(proposal_id=proposal_id, result=_ACCEPTED, index=index, term=term),
+            )
 
     def _keep(self, sender: str, item: Forward) -> bool:
         """Keep it for later; False if there is no room.  A repeat takes none."""

@@ -5,7 +5,8 @@ other row is ever given a key of it.  The node has one for each table and gives 
 in the order in which they ask, so that rows of one machine's blocks follow each other.  Single rows, whose keys
 the applier chooses, lie behind all leases: where one has come since, a new lease is made for the next
 block, and what was left is lost: keys are unique and never reused, not dense.  Sizes adapt: a lease
-that is used up quickly is followed by a larger one.
+that is used up quickly is followed by a larger one.  Between requests the next keys lie in the table's pipe,
+where workers take them by themselves (`client/key_pipes.py`).
 
 Statements may reset the sequence of a table, or make another table of the same name: then the same
 keys are leased once more, perhaps to another node.  So a lease is void behind the next entry with
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftdjango.applier import Applied
+    from raftdjango.client.key_pipes import KeyPipes
     from raftdjango.node.writes.proposals import Proposals
     from raftdjango.writeset import Verdict
 
@@ -58,9 +60,13 @@ class _Waiter:
 class _Table:
     name: str
     keys: range = range(0)
-    """What is left of the lease."""
+    """What is left of the lease, behind the keys that were offered."""
+    offered: int = 0
+    """How many were put into the pipe."""
     index: int = 0
     """Of its entry; 0: no more of it is given."""
+    overtaken_by: int = 0
+    """The last entry with rows whose keys lie behind all that was leased before it."""
     lease_count: int = KEY_LEASE_COUNT_MIN
     leased_at: float = 0.0
     """0: nothing is known of how quickly the last lease was used up."""
@@ -93,7 +99,9 @@ class Leases:
         *,
         cluster_time_ms: Callable[[], int],
         now: Callable[[], float],
+        pipes: KeyPipes | None = None,
     ) -> None:
+        self._pipes = pipes
         self._proposals = proposals
         self._cluster_time_ms = cluster_time_ms
         self._now = now
@@ -121,18 +129,36 @@ class Leases:
             table = self._tables[name] = _Table(name)
         if table is None or not 0 < count <= KEY_BLOCK_COUNT_MAX:
             given(Refusal(Reason.BUSY, f"{count} keys of {name!r}: out of bounds"))
-        elif (keys := table.cut(count, after, above)) is not None:
+            return
+        self._take_back(table)
+        if (keys := table.cut(count, after, above)) is not None:
             given(keys)
         else:
             table.waiters.append(_Waiter(count, after, above, exact, deadline, given))
             self._ask(table)
+        self._offer(table)
 
     def overtaken(self, by: Mapping[str, int]) -> None:
-        """By table: an entry with rows whose keys lie behind all that was leased before it."""
+        """By table: an entry with rows whose keys lie behind all that was leased before it.
+
+        Call it before that entry's worker is answered: the worker's next block would take lower keys.
+        """
         for name, index in by.items():
-            table = self._tables.get(name)
-            if table is not None and table.index < index:
-                table.index = 0
+            if (table := self._tables.get(name)) is not None:
+                table.overtaken_by = index
+                if table.index < index:
+                    self._take_back(table)
+                    table.index = 0
+
+    def _offer(self, table: _Table) -> None:
+        if self._pipes and table.index and table.keys and not (table.offered or table.waiters):
+            table.offered = self._pipes.offer(table.name, table.keys, table.index)
+            table.keys = table.keys[table.offered :]
+
+    def _take_back(self, table: _Table) -> None:
+        if self._pipes and table.offered:
+            left, table.offered = min(self._pipes.take_back(table.name), table.offered), 0
+            table.keys = range(table.keys.start - left, table.keys.stop)
 
     def _ask(self, table: _Table) -> None:
         """Propose a lease, unless one is under way; workers that came meanwhile share the next."""
@@ -161,6 +187,7 @@ class Leases:
     def _leased(self, table: _Table, size: int, waiting: int, end: Applied | Refusal) -> None:
         """A lease of so many keys, which so many were waiting for when it was asked for, has ended."""
         table.asking = False
+        self._take_back(table)
         refusal = _why_not(table.name, end)
         if refusal is None:
             assert not isinstance(end, Refusal)
@@ -182,8 +209,11 @@ class Leases:
                 waiter.given(refusal or late)
             else:
                 table.waiters.append(waiter)
+        if table.index < table.overtaken_by:
+            table.index = 0
         if table.waiters:
             self._ask(table)
+        self._offer(table)
 
 
 def _why_not(name: str, end: Applied | Refusal) -> Refusal | None:

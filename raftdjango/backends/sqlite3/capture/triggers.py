@@ -131,7 +131,7 @@ class Capture:
 
     def cookie(self) -> int:
         """SQLite's own schema counter, a local cache key and nothing more."""
-        return int(self.connection.execute("PRAGMA main.schema_version").fetchone()[0])
+        return int(self.connection.rows("PRAGMA main.schema_version")[0][0])
 
     @property
     def is_current(self) -> bool:

@@ -155,25 +155,28 @@ def insert_operation(
     except NotLiteral:
         return None
     columns = shape.columns
-    lacks_key = None in [row[place] for place in shape.key]
+    lacks_key = None in map(row.__getitem__, shape.key)
     if lacks_key:
         if not shape.may_lack_key:
             return None
         (key,) = shape.key
         columns, row = columns[:key] + columns[key + 1 :], row[:key] + row[key + 1 :]
-    places, names = split_returning(shape.table, returning)
-    return BlindInsert(shape.table, columns, row, places, names, without_key=lacks_key)
+    places, names = split_returning(shape.table.columns, *returning)
+    return BlindInsert(shape.table, columns, row, places, names, None, lacks_key)
 
 
-def split_returning(table: Table, names: Sequence[str]) -> tuple[tuple[int, ...], tuple[str, ...]]:
+@lru_cache(maxsize=1_000)
+def split_returning(
+    columns: tuple[str, ...], *names: str
+) -> tuple[tuple[int, ...], tuple[str, ...]]:
     """Columns to answer: those that travel by position, generated ones by name."""
-    places = tuple(table.columns.index(name) for name in names if name in table.columns)
-    return places, tuple(name for name in names if name not in table.columns)
+    places = tuple(columns.index(name) for name in names if name in columns)
+    return places, tuple(name for name in names if name not in columns)
 
 
 def returned_order(table: Table, names: Sequence[str]) -> list[int]:
     """Where each name is in what a blind insert answers, as `split_returning` ordered it."""
-    places, generated = split_returning(table, names)
+    places, generated = split_returning(table.columns, *names)
     answered = [*(table.columns[place] for place in places), *generated]
     return [answered.index(name) for name in names]
 

@@ -29,6 +29,10 @@ class Kind(Enum):
     REFUSED = "refused"
     """ATTACH, DETACH, VACUUM."""
 
+    __hash__ = (
+        object.__hash__
+    )  # That of `Enum` is written in Python, and each statement needs it often.
+
 
 _FIRST_WORDS = {
     "SELECT": Kind.READ,

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
     from raftdjango.backends.sqlite3.transactions.block import Block
     from raftdjango.backends.sqlite3.transactions.local import LocalTransaction
+    from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
     from raftdjango.backends.sqlite3.transactions.script import Statement
 
 BLOCK_MIN, BLOCK_MAX = 16, 1024
@@ -181,9 +182,11 @@ class Reservation:
     def _take(self, count: int) -> range:
         """`count` keys that no row has: of those that the block has left, else behind all that are seen here."""
         block, name = self._block, self._keyless.spec.name
-        keys = range(0)
-        if not self._replication.has_changed_schema():
-            keys = self._unused(block.keys.get(name, keys))
+        keys = self._at_hand(count)
+        if len(keys) >= count and name not in block.keys:
+            return (
+                keys  # Offered keys need no counting: the next block gets its own in the same way.
+            )
         # At first as many as the last block took, then twice as many each time: what a block leaves is lost.
         size, above, replication = count, block.waiting_keys.get(name, 0), self._replication
         # One test's keys are not to depend on another's.
@@ -210,6 +213,18 @@ class Reservation:
         if len(keys) < count:
             raise OperationalError(with_remedy(f"table {name} {NO_KEYS_LEFT}"))
         return keys[:count]
+
+    def _at_hand(self, count: int) -> range:
+        """Keys that need no request: those that the block has left, else one that the node offers."""
+        block, name = self._block, self._keyless.spec.name
+        if self._replication.has_changed_schema():
+            return range(0)
+        keys = block.keys.get(name, range(0))
+        if not keys and count == 1 and name not in block.keys_chosen:
+            key = self._replication.client.offered_key(name, after=block.schema_version)
+            if key > block.waiting_keys.get(name, 0):
+                keys = range(key, key + 1)
+        return self._unused(keys)
 
     def _unused(self, keys: range) -> range:
         """Those behind the last one that a row has, whose key the application chose."""
@@ -381,7 +396,7 @@ def behind_all(connection: DatabaseWrapper, table: str, column: str) -> int:
     return first
 
 
-def largest_local_key(raw: sqlite3.Connection, table: str, column: str) -> int:
+def largest_local_key(raw: LockedConnection, table: str, column: str) -> int:
     """The largest key that a table has, or had with AUTOINCREMENT, as the snapshot knows."""
     largest = _number(raw, f"SELECT max({_quote(column)}) FROM main.{_quote(table)}")
     try:
@@ -392,7 +407,7 @@ def largest_local_key(raw: sqlite3.Connection, table: str, column: str) -> int:
         return max(largest, 0)  # No table here is AUTOINCREMENT.
 
 
-def largest_local_row(raw: sqlite3.Connection, table: str, column: str, up_to: int) -> int:
+def largest_local_row(raw: LockedConnection, table: str, column: str, up_to: int) -> int:
     """The largest key of a row, up to that one."""
     name, key = _quote(table), _quote(column)
     return _number(raw, f"SELECT max({key}) FROM main.{name} WHERE {key} <= ?", up_to)
@@ -410,14 +425,13 @@ def set_local_counter(connection: DatabaseWrapper, table: str, last: int) -> Non
             raw.execute(change, (last, table))
 
 
-def _next_local_key(raw: sqlite3.Connection, table: str, column: str) -> int:
+def _next_local_key(raw: LockedConnection, table: str, column: str) -> int:
     leased = _number(raw, "SELECT next_key FROM raftdjango_key WHERE table_name = ?", table)
     return max(largest_local_key(raw, table, column) + 1, leased, 1)
 
 
-def _number(raw: sqlite3.Connection, sql: str, *parameters: str | int) -> int:
-    # To its end: a statement left half-read would pin the connection's snapshot.
-    rows = raw.execute(sql, parameters).fetchall()
+def _number(raw: LockedConnection, sql: str, *parameters: str | int) -> int:
+    rows = raw.rows(sql, parameters)
     return (rows[0][0] or 0) if rows else 0
 
 

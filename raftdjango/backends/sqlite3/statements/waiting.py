@@ -138,7 +138,7 @@ class Waiting:
                     continue
                 if named in taken or named in block.waiting_values:
                     raise _Unsure
-                if self._transaction.connection.execute(sql, values).fetchall():
+                if self._transaction.connection.rows(sql, values):
                     raise _Unsure
                 taken.add(named)
         block.waiting_values |= taken
@@ -161,7 +161,7 @@ class Waiting:
         if len(params) != plan.given:
             raise _Unsure
         values = [params[place] for place in plan.parameters]
-        found = self._transaction.connection.execute(plan.select_sql, values).fetchall()
+        found = self._transaction.connection.rows(plan.select_sql, values)
         if len(found) != 1:
             raise _Unsure
         width = len(spec.table.columns)

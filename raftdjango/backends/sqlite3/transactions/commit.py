@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from django.db import IntegrityError, OperationalError
@@ -23,6 +23,7 @@ from raftdjango.exceptions import (
 from raftdjango.naming import row_name
 from raftdjango.writeset import ChangeWhere, Command, Verdict, VerdictKind, WriteSet, encode_command
 from raftdjango.writeset.chosen_keys import keys_chosen, with_remedy
+from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.replication import Replication
@@ -41,7 +42,7 @@ MIGRATION_LOCK_LOST = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Unit:
     """What one transaction came to, apart from the connection that made it."""
 

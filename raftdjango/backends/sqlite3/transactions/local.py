@@ -110,7 +110,7 @@ class LocalTransaction:
             if self.capture.has_wanted:
                 self.capture.renew()
             with self.guard.unlocked():
-                self.connection.execute("BEGIN")
+                self.connection.rows("BEGIN")
             self.state = State.READING
         self.guard.transaction_open = True
 
@@ -280,12 +280,12 @@ class LocalTransaction:
     def read_state(self) -> tuple[int, int]:
         """The schema's version and the applied index, as the connection sees them now."""
         try:
-            state = self.connection.execute(STATE_SQL).fetchone()
+            found: list[tuple[int, int]] = self.connection.rows(STATE_SQL)
         except sqlite3.OperationalError as error:
             raise not_set_up(error) from error
-        if state is None:
+        if not found:
             raise ClusterUnavailable(NOT_SET_UP)
-        return int(state[0]), int(state[1])
+        return found[0]
 
     # -- what happens in it ---------------------------------------------------------------------
 

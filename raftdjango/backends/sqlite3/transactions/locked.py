@@ -22,7 +22,7 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset.pinning import PINNED_FUNCTIONS, Token, tokens
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from typing import Never, Self
 
     from raftdjango.backends.sqlite3.capture.guard import Guard
@@ -127,6 +127,15 @@ class LockedConnection(sqlite3.Connection):
         self.look()
         with self.lock:
             return super().cursor(LockedCursor).execute(*args)
+
+    def rows(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
+        """Execute a statement of the backend's own that changes no rows, and fetch all."""
+        with self.lock:
+            cursor = sqlite3.Cursor(self)
+            try:
+                return cursor.execute(sql, parameters).fetchall()
+            finally:
+                cursor.close()  # A query left half-read would pin the snapshot.
 
     def executemany(self, *args: Any) -> Any:
         """As `execute()`."""

@@ -8,6 +8,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.statements.classify import Kind, classify
+from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -134,7 +135,7 @@ class Statement:
         return Answer(cursor.result(), cursor.changed_rows, cursor.last_key)
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Step:
     """A statement that a block has executed."""
 

@@ -7,14 +7,22 @@ from typing import TYPE_CHECKING
 from benchmarks.floor.node import Node, frame, main
 from raftdjango.applier import Applier, LogEntry, open_database
 from raftdjango.client.channel_pb2 import Answer, Request
-from raftdjango.writeset import LEVEL, VerdictKind, encode_verdict
+from raftdjango.client.key_pipes import KeyPipes
+from raftdjango.writeset import (
+    LEVEL,
+    Command,
+    KeyLease,
+    VerdictKind,
+    encode_command,
+    encode_verdict,
+)
 
 if TYPE_CHECKING:
     import socket
     from pathlib import Path
 
-KEYS_APART = 10**7
-"""Leases skip so many keys once the applier has given some."""
+LEASE = KeyLease("project_item", 10**9)
+"""One for the whole run.  The keys that the applier gives lie behind it."""
 
 
 class ApplyingNode(Node):
@@ -24,7 +32,9 @@ class ApplyingNode(Node):
         super().__init__(folder)
         self._applier = Applier(open_database(folder / "db.sqlite3"))
         self._applier.prepare()
-        self._next_key = 1
+        self.apply([encode_command(Command(b"lease", 0, LEASE))])
+        self._keys = range(1, LEASE.count)
+        self._pipes = KeyPipes(folder)
 
     def take(self, writer: socket.socket, data: bytes) -> bytes | None:
         request = Request.FromString(data)
@@ -34,11 +44,10 @@ class ApplyingNode(Node):
         if request.HasField("hello"):
             answer.welcome.transaction_bytes_max = 2**26
         else:
-            self._next_key += KEYS_APART * bool(self._applier.given_keys)
-            self._applier.given_keys.clear()
-            answer.keys.range.first = self._next_key
-            answer.keys.range.count = request.lease_keys.count
-            self._next_key += request.lease_keys.count
+            first = self._keys.start - self._pipes.take_back(LEASE.table)
+            answer.keys.range.first, answer.keys.range.count = first, request.lease_keys.count
+            keys = range(first + request.lease_keys.count, LEASE.count)
+            self._keys = keys[self._pipes.offer(LEASE.table, keys, 1) :]
         writer.sendall(frame(answer.SerializeToString()))
         return None
 

@@ -76,6 +76,20 @@ def test_a_connection_to_a_file_that_is_gone_says_so(
         assert balance() == 7
 
 
+@committed
+def test_a_lasting_connection_to_a_replaced_file_is_closed_between_requests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    connection.ensure_connection()
+    connection.close_at = None
+    connection.close_if_unusable_or_obsolete()
+    assert connection.connection is not None
+    with monkeypatch.context() as patch:
+        patch.setattr(freshness, "_identity", lambda path: (0, 0))
+        connection.close_if_unusable_or_obsolete()
+    assert connection.connection is None
+
+
 @pytest.mark.django_db
 def test_a_test_case_waits_for_nothing(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clock, "sleep", lambda seconds: pytest.fail("waited"), raising=False)

@@ -133,6 +133,12 @@ class ReplicatedDatabaseWrapperMixin:
         cursor.pool.lent.add(cursor)
         return cursor
 
+    def close_if_unusable_or_obsolete(self) -> None:
+        """As Django's, between requests; a file that was replaced would show no more changes."""
+        super().close_if_unusable_or_obsolete()  # type: ignore[misc]
+        if self.connection is not None and not self.replication.freshness.is_file_here():  # type: ignore[attr-defined]
+            self.close()  # type: ignore[attr-defined]
+
     def _close(self) -> None:
         self.replication.detach()
         self._chunk_pool.close()

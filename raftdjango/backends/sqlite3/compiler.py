@@ -34,6 +34,8 @@ from raftdjango.backends.sqlite3.transactions import commit, pieces
 from raftdjango.writeset import WHERE_LEVEL, ChangeWhere
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.writeset import BlindInsert, Verdict
 
@@ -56,6 +58,7 @@ PLAIN = frozenset(
     {type(None), bool, int, float, str, bytes, Decimal, dt.date, dt.datetime, dt.time}
 )
 """Types of values that can be nothing but a parameter."""
+_HAS_RETURNING = sqlite3.sqlite_version_info >= (3, 35)
 _SIZED = frozenset({str, bytes, memoryview})
 _COLUMN, _COLUMN_AND_CLASS = attrgetter("column"), attrgetter("column", "__class__")
 
@@ -63,10 +66,16 @@ _COLUMN, _COLUMN_AND_CLASS = attrgetter("column"), attrgetter("column", "__class
 class InsertText(NamedTuple):
     """What the INSERTs of the same fields have in common."""
 
+    columns: tuple[str, ...]
     head: str
     tail: str
-    row: tuple[str, ...] | None
-    """The placeholders of a row of plain values; None where a field may write its own."""
+    row: tuple[str, ...]
+    """The placeholders of a row of plain values; none where a field may write its own."""
+
+    def sql(self, placeholders: Sequence[Sequence[str]], rows: Sequence[Sequence[Any]]) -> Any:
+        """The statement for these rows, as `as_sql()` gives it."""
+        values = "), (".join(map(", ".join, placeholders))
+        return [(self.head + values + self.tail, tuple(chain.from_iterable(rows)))]
 
 
 @lru_cache(maxsize=1_000)
@@ -82,9 +91,10 @@ def _insert_text(
     # Django's versions call the method differently.
     is_plain = not any("placeholder" in name for _, kind in fields for name in dir(kind))
     return InsertText(
+        tuple(column for column, _ in fields),
         f"INSERT INTO {quote(table)} ({names}) VALUES (",
         f") RETURNING {answers}" if returning else ")",
-        ("%s",) * len(fields) if is_plain else None,
+        ("%s",) * len(fields) if is_plain else (),
     )
 
 
@@ -95,38 +105,37 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
     query: Any
     _key_field: Any = None
     """Whose values this statement leaves to the database; the last of its fields from then on."""
-    _rows: tuple[list[Any], list[list[Any]]] | None = None
-    """Fields and parameters of the SQL made last, when it holds nothing but values."""
+    _rows: tuple[tuple[str, ...], list[list[Any]]] | None = None
+    """Columns and parameters of the objects prepared last, when these are nothing but values."""
     _made: Any = None
-    """SQL that was made to be read here, for Django's own method to execute."""
+    """What was prepared to be read here, for Django's own method to execute: SQL, or the text for `_rows`."""
 
     def execute_sql(self, returning_fields: Any = None) -> Any:  # type: ignore[override]
         """Insert the rows."""
         replication: Replication = self.connection.replication
-        if replication.nested.keeps_rows:
+        is_alone = replication.in_true_autocommit()
+        if not is_alone and replication.nested.keeps_rows:
             return super().execute_sql(returning_fields)
         self._key_field = self._field_without_key()
         if self._key_field is not None:
             self.query.fields = [*self.query.fields, self._key_field]
-        self._rows = None
         self.returning_fields = returning_fields
-        if not replication.in_true_autocommit():
+        if not is_alone:
             self._made = self.connection.ops.bulk.sql_of(self)
             return super().execute_sql(returning_fields)
-        made = self.as_sql()
+        self._made = self._prepare()
         if (count := len(self.query.objs)) > 1 and pieces.is_large(count, self._size()):
             # Only blocks travel in pieces, and Django 6 opens none for a single batch.
-            self._made = made
             with transaction.atomic(using=self.connection.alias):
                 return super().execute_sql(returning_fields)
         for _ in range(SCHEMA_ATTEMPTS):
-            operations = self._operations()
+            operations = self._operations(replication)
             if not operations:
                 break
             verdict = commit.propose_blind(replication, operations)
             if verdict is not None:
+                self._made = None
                 return self._answer(operations, verdict)
-        self._made = made
         return super().execute_sql(returning_fields)
 
     def _field_without_key(self) -> Any:
@@ -139,40 +148,39 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
         return field if ordinary else None
 
     def as_sql(self) -> Any:  # type: ignore[override]
-        """As Django's, which works out the same text anew for every `create()`."""
-        made, self._made = self._made, None
-        query, key = self.query, self._key_field
+        """The same as Django's."""
+        made, self._made = self._made or self._prepare(), None
+        if not isinstance(made, InsertText):
+            return made
+        assert self._rows
+        return made.sql([made.row] * len(self._rows[1]), self._rows[1])
+
+    def _prepare(self) -> Any:
+        """Ask the fields for their values, once.  The SQL; if all are plain values, only its text."""
+        query, key, self._rows = self.query, self._key_field, None
         fields = query.fields
-        if (
-            made
-            or query.on_conflict is not None
-            or not fields
-            or not self.connection.features.can_return_rows_from_bulk_insert
-        ):
-            return made or super().as_sql()
-        rows = []
+        if query.on_conflict is not None or not fields or not _HAS_RETURNING:
+            return super().as_sql()
         for field in fields:
             if field.db_default is not NOT_PROVIDED:
                 return super().as_sql()  # Django's versions treat these differently.
-        given = fields if key is None else fields[:-1]
-        read, prepare = self.pre_save_val, self.prepare_value
-        for obj in query.objs:
-            row = [prepare(field, read(field, obj)) for field in given]
-            if key is not None:
-                row.append(None)
-            rows.append(row)
         text = _insert_text(
             query.model._meta.db_table,
             tuple(map(_COLUMN_AND_CLASS, fields)),
             tuple(map(_COLUMN, self.returning_fields or ())),
         )
-        parameters = tuple(chain.from_iterable(rows))
-        if text.row is not None and PLAIN.issuperset(map(type, parameters)):
-            self._rows, placeholders = (fields, rows), [text.row] * len(rows)
-        else:
-            placeholders, rows = self.assemble_as_sql(fields, rows)
-            parameters = tuple(chain.from_iterable(rows))
-        return [(text.head + "), (".join(map(", ".join, placeholders)) + text.tail, parameters)]
+        given, rows, is_plain = fields if key is None else fields[:-1], [], bool(text.row)
+        read, prepare = self.pre_save_val, self.prepare_value
+        for obj in query.objs:
+            row = [prepare(field, read(field, obj)) for field in given]
+            is_plain = is_plain and PLAIN.issuperset(map(type, row))
+            if key is not None:
+                row.append(None)
+            rows.append(row)
+        if not is_plain:
+            return text.sql(*self.assemble_as_sql(fields, rows))
+        self._rows = text.columns, rows
+        return text
 
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
         """Placeholders and parameters; remembered when all are values."""
@@ -185,8 +193,8 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
             tuple(placeholders) == plain and len(parameters) == len(plain)
             for placeholders, parameters in zip(placeholder_rows, param_rows, strict=True)
         )
-        # Copies: Django goes on to append to its list.
-        self._rows = (list(fields), list(param_rows)) if literal else None
+        # A copy: Django goes on to append to its list.
+        self._rows = (tuple(map(_COLUMN, fields)), list(param_rows)) if literal else None
         return placeholder_rows, param_rows
 
     def bytes_to_commit(self) -> int:
@@ -200,22 +208,19 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
     def _size(self) -> int:
         if self._rows is None:
             return 0
-        fields, rows = self._rows
-        return len(fields) * len(rows) + sum(
+        columns, rows = self._rows
+        return len(columns) * len(rows) + sum(
             [len(each) for row in rows for each in row if type(each) in _SIZED]
         )
 
-    def _operations(self) -> tuple[BlindInsert, ...]:
+    def _operations(self, replication: Replication) -> tuple[BlindInsert, ...]:
         """The rows as blind operations; empty if the statement needs executing."""
         if self._rows is None or self.query.on_conflict is not None:
             return ()
-        fields, rows = self._rows
-        replication: Replication = self.connection.replication
+        columns, rows = self._rows
         if self._key_field is not None and replication.client.level() < LEVEL_OF_KEYS:
             return ()
-        shape = replication.insert_shape(
-            self.query.model._meta.db_table, tuple(map(_COLUMN, fields))
-        )
+        shape = replication.insert_shape(self.query.model._meta.db_table, columns)
         if shape is None:
             return ()
         is_known = self._key_field is None and self._known_keys() is not None
@@ -237,8 +242,8 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
             return None
         auto_field = self.query.model._meta.auto_field
         assert self._rows
-        fields, rows = self._rows
-        place = [field.column for field in fields].index(auto_field.column)
+        columns, rows = self._rows
+        place = columns.index(auto_field.column)
         keys = [row[place] for row in rows]
         return [(key,) for key in keys] if all(type(key) is int for key in keys) else None
 

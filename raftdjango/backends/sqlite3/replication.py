@@ -163,8 +163,11 @@ class Replication:
         Real autocommit (or what stands for it inside Django's `TestCase`), foreign keys minded, no
         execute wrappers, queries not logged, rows not travelling as statements.
         """
-        self.wrapper.ensure_connection()
-        return self.in_autocommit() and not self.nested.keeps_rows and self.is_unobserved()
+        wrapper = self.wrapper
+        wrapper.ensure_connection()
+        if not wrapper.autocommit and (not self.nested.in_autocommit() or self.nested.keeps_rows):
+            return False
+        return self.is_unobserved()
 
     def begins_block(self) -> bool:
         """Whether a statement now would be the first of a block, and need not be executed here."""

@@ -1,4 +1,4 @@
-"""Applies committed entries, all that are pending at once, and tells the verdicts.
+"""Applies committed entries in batches, and tells the verdicts.
 
 A few light entries are applied on the event loop: waking a thread and being woken by it costs about
 as much as they do.  What is more than that, or would have to wait (another process has the

@@ -1,4 +1,4 @@
-"""Writes the log: all that is pending with one append and one sync, here or on a thread.
+"""Writes the log: here at once, or on a thread all that is pending with one sync.
 
 *Here* is the event loop: waking a thread and being woken by it costs about as much as the sync of a
 fast disk.  A large batch, one for which the log must begin a new file, a disk that was slow lately,

@@ -65,23 +65,17 @@ class Freshness:
     # -- what is learnt -------------------------------------------------------------------------
 
     def proven(self, asked_at: float, index: int) -> None:
-        """The local database shows all that was committed before `asked_at`, and this index."""
+        """The node's database shows all that was committed before `asked_at`, and this index."""
         name = self._name
         if asked_at >= _proven.get(name, _UNPROVEN)[0]:
             _proven[name] = asked_at, index
-        if self._file_is_here():
-            self._has_come_to(index)
 
-    def _file_is_here(self) -> bool:
+    def is_file_here(self) -> bool:
         """Whether this connection's file is the one that its node writes to."""
         present = _identity(self._path)
         if self._file is None:
             self._file = present  # SQLite makes it no sooner than it is needed
-        if present == self._file:
-            return True
-        # Django closes it when the request ends.
-        self._replication.wrapper.close_at = 0.0
-        return False
+        return present == self._file
 
     def _has_come_to(self, index: int) -> None:
         if not self._replication.nested.active:  # where it will be undone
@@ -92,12 +86,14 @@ class Freshness:
         asked_at = time.monotonic()
         index = self._replication.client.refresh(timeout_s=timeout_s)
         self.proven(asked_at, index)
-        if not self._file_is_here():
+        if not self.is_file_here():
+            self._replication.wrapper.close_at = 0.0  # Django closes it when the request ends.
             alias = self._replication.wrapper.alias
             raise ClusterUnavailable(
                 f"The database file of {alias!r} was removed or replaced while this connection had it "
                 f"open, and shows no more changes. Open it anew: connections[{alias!r}].close()."
             )
+        self._has_come_to(index)
         return index
 
     def wrote(self, index: int, asked_at: float) -> None:
@@ -238,7 +234,7 @@ class Freshness:
 def _identity(path: str) -> tuple[int, int] | None:
     """Which file it is; None where there is none."""
     try:
-        status = os.stat(path)  # noqa: PTH116 - several times as fast as a Path, at each write
+        status = os.stat(path)  # noqa: PTH116 - several times as fast as a Path, at each fresh read
     except OSError:
         return None
     return status.st_dev, status.st_ino

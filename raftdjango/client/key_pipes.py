@@ -63,6 +63,8 @@ class KeyPipes:
         self._folder = folder
         self._pipes: dict[str, int] = {}
         self._closed = False
+        # A killed node's pipe keeps its keys while a worker has it open, and this node could not take them back.
+        self._remove()
 
     def offer(self, table: str, keys: range, index: int) -> int:
         """Put the first of the keys into the table's pipe, which is empty; how many."""
@@ -84,18 +86,19 @@ class KeyPipes:
 
     def _make(self, table: str) -> int:
         path = _path(str(self._folder), table)
-        with suppress(FileNotFoundError):
-            os.unlink(path)  # noqa: PTH108 - a killed node's, which a worker may still have open
         os.mkfifo(path, 0o600)
         return os.open(path, os.O_RDWR | os.O_NONBLOCK)
 
     def close(self) -> None:
-        """Remove the pipes, also those of a node that was killed."""
+        """Remove the pipes; no more are made."""
         if self._closed:
             return
         self._closed = True
-        with suppress(OSError):
-            for path in self._folder.glob(f"{_PREFIX}*"):
-                path.unlink()
+        self._remove()
         while self._pipes:
             os.close(self._pipes.popitem()[1])
+
+    def _remove(self) -> None:
+        for path in self._folder.glob(f"{_PREFIX}*"):
+            with suppress(OSError):
+                path.unlink()

@@ -228,6 +228,23 @@ def test_without_a_lease_the_table_may_be_named_in_any_case(
 
 
 @committed
+def test_offered_keys_follow_each_other_and_an_insert_that_fails_uses_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    offered = iter(range(500, 600))
+    client_type = type(connection.replication.client)
+    monkeypatch.setattr(client_type, "offered_key", lambda *_, **__: next(offered))
+    monkeypatch.setattr(client_type, "lease_keys", lambda *_, **__: pytest.fail("asked"))
+    for name in "ab":
+        with transaction.atomic():
+            Place.objects.create(name=name)
+            with pytest.raises(IntegrityError), transaction.atomic():
+                Place.objects.create(name=name)
+            Place.objects.create(name=name * 2)
+    assert sorted(Place.objects.values_list("pk", flat=True)) == [500, 501, 502, 503]
+
+
+@committed
 def test_threads_that_create_at_once_never_lose_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
     """With blocks as a node gives them no key is drawn twice; no thread meets a collision."""
     client_type = type(connection.replication.client)

@@ -97,10 +97,11 @@ def test_without_pipes_the_node_gives_all_keys(pipes, take, tmp_path):
     assert log.lease(1) == [range(2, 3)]
 
 
-def test_a_new_node_does_not_go_on_with_what_a_killed_one_has_left(pipes, take, tmp_path):
-    with closing(KeyPipes(tmp_path)) as killed:
-        killed.offer("t", range(1, 10), 1)
-        pipes.offer("t", range(50, 60), 2)
+def test_a_new_node_removes_what_a_killed_one_has_left(pipes, take, tmp_path):
+    pipes.offer("t", range(1, 10), 1)
+    with closing(KeyPipes(tmp_path)) as new:
+        assert take() == 0
+        new.offer("t", range(50, 60), 2)
         assert take() == 50
 
 

@@ -154,11 +154,6 @@ class ReplicatedDatabaseWrapperMixin:
                 self.replication.commit()
 
     def _start_transaction_under_autocommit(self) -> None:
-        if self.replication.is_unobserved():
-            self.validate_thread_sharing()  # type: ignore[attr-defined]
-            with self.wrap_database_errors:  # type: ignore[attr-defined]
-                self.replication.begin()
-            return
         self.replication.beginning = True
         try:
             super()._start_transaction_under_autocommit()  # type: ignore[misc]

@@ -167,7 +167,7 @@ class Replication:
         wrapper.ensure_connection()
         if not wrapper.autocommit and (not self.nested.in_autocommit() or self.nested.keeps_rows):
             return False
-        return self.is_unobserved()
+        return self._is_unobserved()
 
     def begins_block(self) -> bool:
         """Whether a statement now would be the first of a block, and need not be executed here."""
@@ -176,11 +176,10 @@ class Replication:
             and not self.nested.active
             and not self.transaction.block.script.steps
             and self.transaction.block.script.complete
-            and self.is_unobserved()
+            and self._is_unobserved()
         )
 
-    def is_unobserved(self) -> bool:
-        """Whether a statement need not pass Django's cursor."""
+    def _is_unobserved(self) -> bool:
         wrapper = self.wrapper
         return (
             not wrapper.execute_wrappers

@@ -144,7 +144,7 @@ class Consensus:
         """Everything up to `ticket` is durable."""
         if self.stopped:
             return
-        self._persisted = ticket
+        self._persisted = max(self._persisted, ticket)
         core = self.core
         counts_own_vote = core.role is Role.CANDIDATE
         try:

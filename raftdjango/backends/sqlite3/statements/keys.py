@@ -183,7 +183,7 @@ class Reservation:
         """`count` keys that no row has: of those that the block has left, else behind all that are seen here."""
         block, name = self._block, self._keyless.spec.name
         keys = self._at_hand(count)
-        if len(keys) >= count and name not in block.keys:
+        if len(keys) >= count and name not in block.keys_leased:
             return (
                 keys  # Offered keys need no counting: the next block gets its own in the same way.
             )
@@ -223,7 +223,7 @@ class Reservation:
         if not keys and count == 1 and name not in block.keys_chosen:
             key = self._replication.client.offered_key(name, after=block.schema_version)
             if key > block.waiting_keys.get(name, 0):
-                keys = range(key, key + 1)
+                keys = block.keys[name] = range(key, key + 1)  # Until a row has it.
         return self._unused(keys)
 
     def _unused(self, keys: range) -> range:

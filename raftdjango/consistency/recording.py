@@ -49,31 +49,31 @@ def recording() -> Iterator[Record]:
         _record.reset(token)
 
 
-def _records() -> list[Record]:
-    records, record = [], _record.get()
+def _records() -> Iterator[Record]:
+    record = _record.get()
     while record is not None:
-        records.append(record)
+        yield record
         record = record.outer
-    return records
 
 
-class proposing:  # noqa: N801 - used as a function
+@contextmanager
+def proposing(proposal_id: bytes) -> Iterator[None]:
     """What is proposed within is undecided until it is known what became of it."""
+    records = list(_records())
+    for record in records:
+        record.undecided.add(proposal_id)
+    try:
+        yield
+    except (ClusterUnavailable, TransactionTooLarge):
+        _decided(records, proposal_id)
+        raise
+    # After any other error (`CommitUncertain`, an interruption) it may have been made.
+    _decided(records, proposal_id)
 
-    __slots__ = ("_proposal_id", "_records")
 
-    def __init__(self, proposal_id: bytes) -> None:
-        self._proposal_id, self._records = proposal_id, _records()
-
-    def __enter__(self) -> None:
-        for record in self._records:
-            record.undecided.add(self._proposal_id)
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        # After any other error (`CommitUncertain`, an interruption) it may have been made.
-        if error is None or isinstance(error, (ClusterUnavailable, TransactionTooLarge)):
-            for record in self._records:
-                record.undecided.discard(self._proposal_id)
+def _decided(records: list[Record], proposal_id: bytes) -> None:
+    for record in records:
+        record.undecided.discard(proposal_id)
 
 
 def note_commit() -> None:

@@ -161,22 +161,24 @@ def insert_operation(
             return None
         (key,) = shape.key
         columns, row = columns[:key] + columns[key + 1 :], row[:key] + row[key + 1 :]
-    places, names = split_returning(shape.table.columns, *returning)
+    places, names = split_returning(shape.table, returning)
     return BlindInsert(shape.table, columns, row, places, names, None, lacks_key)
 
 
-@lru_cache(maxsize=1_000)
-def split_returning(
-    columns: tuple[str, ...], *names: str
-) -> tuple[tuple[int, ...], tuple[str, ...]]:
+def split_returning(table: Table, names: Sequence[str]) -> tuple[tuple[int, ...], tuple[str, ...]]:
     """Columns to answer: those that travel by position, generated ones by name."""
+    return _split(table.columns, *names)
+
+
+@lru_cache(maxsize=1_000)
+def _split(columns: tuple[str, ...], *names: str) -> tuple[tuple[int, ...], tuple[str, ...]]:
     places = tuple(columns.index(name) for name in names if name in columns)
     return places, tuple(name for name in names if name not in columns)
 
 
 def returned_order(table: Table, names: Sequence[str]) -> list[int]:
     """Where each name is in what a blind insert answers, as `split_returning` ordered it."""
-    places, generated = split_returning(table.columns, *names)
+    places, generated = split_returning(table, names)
     answered = [*(table.columns[place] for place in places), *generated]
     return [answered.index(name) for name in names]
 

@@ -1,6 +1,7 @@
-"""Django's SQL compilers, with three things added.
+"""Django's SQL compilers, with four things added.
 
 * A row whose key the database would choose says so: by a key that is NULL (`statements/keys.py`).
+* The text of an ordinary INSERT comes from a cache, and is the same as Django's.
 * Outside of blocks, a statement of known rows and literal values goes to the applier without being
   executed here (`blind`).
 * Rows read with `select_for_update()` are noted, to be checked when the block commits.

@@ -176,6 +176,7 @@ class Group:
             on_reads=lambda outcomes: self.reads.on_outcomes(outcomes),
             on_failure=self._on_core_failure,
         )
+        self.group_commit = self.consensus.group_commit
         self.compaction = Compaction(
             opened.core,
             opened.store,
@@ -244,6 +245,7 @@ class Group:
         )
         self.proposals.close(refusal)
         self.reads.close(refusal)
+        self.group_commit.release()
         await hand_over(self)
         await until(lambda: not len(self.proposals), DRAIN_S)
         self._in_order = True
@@ -327,7 +329,7 @@ class Group:
             return NotAppended.NOT_LEADER
         placement = self._intake.append(proposal_id, command)
         if not isinstance(placement, NotAppended):
-            self.consensus.touch_with_commit()
+            self.consensus.touch()
             self.claims.keeper.appended(proposal_id, placement[0], command)
         return placement
 
@@ -345,8 +347,7 @@ class Group:
                 if not (type(item) is AppendEntries and item.entries and self._is_overloaded()):
                     self.consensus.receive(item)
             elif isinstance(item, Forward):
-                self.consensus.hurry(sender)
-                self.forwards.take(sender, item)
+                self.group_commit.add(partial(self._on_forward, sender, item), len(item.command))
             elif isinstance(item, ForwardAnswer):
                 self._on_forward_answer(item)
             elif isinstance(item, Turn):
@@ -389,6 +390,10 @@ class Group:
             lacks = member.id == self.node_id and member.copy_from > self.applied_index
             if lacks and facts.term == self.term:
                 self.take_copy(member.copy_from)
+
+    def _on_forward(self, sender: str, item: Forward) -> None:
+        self.consensus.hurry(sender)
+        self.forwards.take(sender, item)
 
     def _on_forward_answer(self, item: ForwardAnswer) -> None:
         if item.result == ForwardAnswer.ACCEPTED:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from functools import partial
 from unittest import mock
 
@@ -11,9 +10,8 @@ import pytest
 
 from raftcore.effects import Apply, Persist, ReadReady, RoleChanged, Send
 from raftcore.errors import InvariantViolation
-from raftcore.messages import AppendEntriesResponse
 from raftcore.types import Entry, EntryKind, Role
-from raftdjango.node.consensus import loop
+from raftdjango.node.consensus import group_commit
 from raftdjango.node.consensus.loop import Consensus
 
 
@@ -25,7 +23,7 @@ class Core:
         self.heard: list = []
         self.taken = 0
         self.role = Role.LEADER
-        self.commit_index = self.applied_index = 0
+        self.last_index = self.commit_index = self.applied_index = 0
         self.due: int | None = None
         self.error: Exception | None = None
 
@@ -141,28 +139,21 @@ async def steps_after(driver, feed) -> int:
 
 
 @on_loop
-async def test_proposals_wait_for_the_commit_of_earlier_entries(driver):
-    consensus = driver.consensus
-    ack = AppendEntriesResponse(1, "a", 1, success=True, match_index=1)
-    with mock.patch.object(loop, "GROUP_COMMIT_S", 600):
-        assert await steps_after(driver, consensus.touch_with_commit) == 1, "nothing is under way"
-        await driver.turn(Persist(None, (entry(1),), 1))
-        assert await steps_after(driver, consensus.touch_with_commit) == 0
-        assert await steps_after(driver, lambda: consensus.receive(ack)) == 0, "no majority yet"
-        assert (
-            await steps_after(driver, lambda: consensus.receive(replace(ack, success=False))) == 1
-        )
-        driver.core.commit_index = 1
-        assert await steps_after(driver, lambda: consensus.receive(ack)) == 1
+async def test_waiting_proposals_are_appended_in_the_step_that_follows_a_commit(driver):
+    consensus, core = driver.consensus, driver.core
 
+    def append():
+        core.last_index += 1
+        core.effects.append(Persist(None, (entry(core.last_index),), core.last_index))
+        consensus.touch()
 
-@on_loop
-async def test_proposals_do_not_wait_for_a_commit_that_is_late(driver):
-    await driver.turn(Persist(None, (entry(1),), 1))
-    driver.consensus.touch_with_commit()
-    await asyncio.sleep(2 * loop.GROUP_COMMIT_S)
-    await asyncio.sleep(0)
-    assert driver.core.taken == 2
+    propose = partial(consensus.group_commit.add, append, 100)
+    with mock.patch.multiple(group_commit, WAIT_PER_WRITER_S=600, WAIT_S_MAX=600):
+        assert [await steps_after(driver, propose) for _ in range(2)] == [1, 0]
+        core.commit_index = 1
+        assert await steps_after(driver, partial(consensus.receive, "acknowledgement")) == 1
+    assert [each.ticket for each in driver.persists] == [1, 2]
+    assert await steps_after(driver, lambda: None) == 0
 
 
 @on_loop

@@ -19,18 +19,25 @@ class Taken(NamedTuple):
     request: channel_pb2.Request
     command: bytes
     """Of a proposal; else empty."""
-    wrong: str
-    """Why the proposal cannot be taken; empty where it can, and for all else."""
+    wrong: str | None
+    """As `fault` says; None while the command has not been looked at."""
+
+    def fault(self) -> str:
+        """Why the proposal cannot be taken; empty where it can, and for all else."""
+        if self.wrong is None:
+            return _wrong(self.request.propose.proposal_id, self.command)
+        return self.wrong
 
 
 def take(frame: bytes) -> Taken:
-    """Parse a frame; raises `DecodeError`."""
+    """Parse a frame; raises `DecodeError`.
+
+    Its command is looked at later, with the others of its batch: one after the other they take half the time.
+    """
     request = channel_pb2.Request.FromString(frame)
     if request.WhichOneof("body") != "propose":
         return Taken(request, b"", "")
-    propose = request.propose
-    command = propose.command
-    return Taken(request, command, _wrong(propose.proposal_id, command))
+    return Taken(request, request.propose.command, None)
 
 
 def take_large(buffer: bytearray, start: int, end: int) -> Taken:
@@ -38,7 +45,8 @@ def take_large(buffer: bytearray, start: int, end: int) -> Taken:
     with memoryview(buffer) as view:
         frame = bytes(view[start:end])
     buffer.clear()
-    return take(frame)
+    taken = take(frame)
+    return taken._replace(wrong=taken.fault())
 
 
 def _wrong(proposal_id: bytes, command: bytes) -> str:

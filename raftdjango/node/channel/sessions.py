@@ -7,6 +7,7 @@ point elsewhere would read one database and write another.
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from raftdjango.applier.winners import Winners
     from raftdjango.node.channel.frames import Taken
     from raftdjango.node.channel.server import Connection
+    from raftdjango.node.consensus.group_commit import GroupCommit
     from raftdjango.node.consensus.reads import FreshReads
     from raftdjango.node.writes.claims import Claims
     from raftdjango.node.writes.leases import Leases
@@ -40,6 +42,7 @@ class Served(Protocol):
     node_id: str
     database: Path
     command_bytes_max: int
+    group_commit: GroupCommit
     proposals: Proposals
     leases: Leases
     claims: Claims
@@ -140,11 +143,14 @@ class WorkerSession:
         return ""
 
     def _propose(self, taken: Taken, deadline: float) -> None:
+        self._group.group_commit.add(partial(self._submit, taken, deadline), len(taken.command))
+
+    def _submit(self, taken: Taken, deadline: float) -> None:
         propose = taken.request.propose
         sequence = taken.request.sequence
-        if taken.wrong:
-            assert self._connection is not None
-            self._connection.malformed(sequence, taken.wrong)
+        if fault := taken.fault():
+            if self._connection is not None:
+                self._connection.malformed(sequence, fault)
             return
 
         def settled(end: Applied | Refusal) -> None:

@@ -1,10 +1,8 @@
 """The consensus loop of one group: feeds the core and carries out its effects.
 
 The core is fed as things arrive.  Its effects are taken in one *step* after everything that was ready in that
-iteration of the event loop has been fed.  A step sends, writes the log and applies.
-
-A step costs nearly the same for one entry as for ten.  So proposals that come while earlier entries wait for
-their commit wait for it, too, and leave together (group commit).  A single writer never waits.
+iteration of the event loop has been fed.  A step appends the proposals that are due, sends, writes the log and
+applies.
 """
 
 from __future__ import annotations
@@ -23,8 +21,8 @@ from raftcore.effects import (
     Send,
     SendSnapshot,
 )
-from raftcore.messages import AppendEntriesResponse
 from raftcore.types import Role
+from raftdjango.node.consensus.group_commit import GroupCommit
 
 if TYPE_CHECKING:
     import asyncio
@@ -37,8 +35,6 @@ if TYPE_CHECKING:
 
 HELD_SENDS_MAX = 65_536
 """Messages that wait for the disk; the oldest are dropped, as a network might."""
-GROUP_COMMIT_S = 0.005
-"""Longest wait of a proposal for the commit of earlier entries: over long distances several batches travel."""
 
 
 def monotonic_ms() -> int:
@@ -82,9 +78,7 @@ class Consensus:
         self._held_sends: deque[Send] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0
-        self._group_timer: asyncio.TimerHandle | None = None
-        self._written_index = 0
-        """The last entry that was given to the log."""
+        self.group_commit = GroupCommit(core, loop, on_due=self.touch)
         self._offered_index = core.applied_index
         """The last entry that was given to the applier."""
         self._reads = 0
@@ -107,13 +101,6 @@ class Consensus:
             self._step_scheduled = True
             self._loop.call_soon(self._step)
 
-    def touch_with_commit(self) -> None:
-        """As `touch`; but while entries wait for their commit, the step that follows the commit will do."""
-        if not self._offered_index == self.core.commit_index < self._written_index:
-            self.touch()
-        elif self._group_timer is None:
-            self._group_timer = self._loop.call_later(GROUP_COMMIT_S, self.touch)
-
     def receive(self, message: Message) -> None:
         """Feed a peer's message."""
         if self.stopped:
@@ -122,11 +109,7 @@ class Consensus:
             self.core.receive(message, monotonic_ms())
         except Exception as error:
             self._fail(error)
-        is_ack = type(message) is AppendEntriesResponse and message.success
-        if is_ack and self.core.role is Role.LEADER:
-            self.touch_with_commit()
-        else:
-            self.touch()
+        self.touch()
 
     def peer_gone(self, peer: str) -> None:
         """A peer's process has ended, most likely."""
@@ -138,7 +121,7 @@ class Consensus:
         """Workers of this peer wait for entries."""
         if not self.stopped:
             self.core.hurry(peer, monotonic_ms())
-            self.touch_with_commit()
+            self.touch()
 
     def persisted(self, ticket: int) -> None:
         """Everything up to `ticket` is durable."""
@@ -175,10 +158,9 @@ class Consensus:
         return number
 
     def _step(self) -> None:
+        if self.group_commit.is_due():
+            self.group_commit.release()
         self._step_scheduled = False
-        if self._group_timer is not None:
-            self._group_timer.cancel()
-            self._group_timer = None
         if self.stopped:
             return
         try:
@@ -199,8 +181,6 @@ class Consensus:
                     self._hold(effect)
             elif type(effect) is Persist:
                 work.append(effect)
-                if effect.entries:
-                    self._written_index = effect.entries[-1].index
             elif type(effect) is Apply:
                 work.append(effect)
                 self._offered_index = effect.entries[-1].index

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -41,7 +42,7 @@ class Compared:
 
     def __init__(self, folder: Path, **settings: Any) -> None:
         self.folder = folder
-        self.settings = Settings(node_id="n1", **settings)
+        self.settings = Settings(node_id="n1", data_dir=folder / "raft", **settings)
         self.later: list[Any] = []
         self.group = SimpleNamespace(
             name="default",
@@ -217,7 +218,7 @@ def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
     assert due(1000) == 1
     n.group.forming.members = {"n1": 0}
     assert due(hour_ms) == 0
-    n.settings = Settings(node_id="n1", verify_hours=0)
+    n.settings = replace(n.settings, verify_hours=0)
     n.group.forming.members = {"n1": 0, "n2": 0}
     n.again()
     assert due(100 * hour_ms) == 0

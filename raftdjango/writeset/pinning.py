@@ -93,8 +93,14 @@ class _RandomBytes:
 
 @lru_cache(maxsize=1)
 def builtin() -> sqlite3.Connection:
-    """A connection that still has SQLite's own functions, to compute what the replaced ones do."""
-    connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+    """A connection that still has SQLite's own functions, to compute what the replaced ones do.
+
+    All threads use it.  From Python 3.12 on they could share a cached statement and get each other's results:
+    https://github.com/python/cpython/issues/118172
+    """
+    connection = sqlite3.connect(
+        ":memory:", isolation_level=None, check_same_thread=False, cached_statements=0
+    )
     atexit.register(connection.close)
     return connection
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from raftdjango.backends.sqlite3.statements.blind import (
     Quoted,
     insert_operation,
     insert_shape,
+    numbers_in,
 )
 from raftdjango.backends.sqlite3.statements.where import change_where
 
@@ -140,3 +142,14 @@ def test_numbers_in_inserts() -> None:
             connection.execute("INSERT INTO t (id, r, d) VALUES (?, ?, ?)", row.values)
     assert shown(old.execute(ALL)) == shown(new.execute(ALL))
     old.close()
+
+
+def test_threads_that_convert_numbers_at_once_each_get_their_own():
+    """From Python 3.12 on, threads on one connection can share a cached statement and its parameters."""
+
+    def converted(thread):
+        texts = [f"{thread}{number}.5" for number in range(3000)]
+        return [text for text in texts if numbers_in((text,), (0,)) != (float(text),)]
+
+    with ThreadPoolExecutor(8) as threads:
+        assert list(threads.map(converted, range(1, 9))) == [[]] * 8

@@ -7,7 +7,7 @@ import uuid
 from typing import Any
 
 from django.db import models
-from django.db.models.functions import Now
+from django.db.models.functions import Now, Random
 
 
 class Wrapped:
@@ -95,6 +95,11 @@ class Defaulted(models.Model):
 class Dated(models.Model):
     name = models.CharField(max_length=20)
     at = models.DateTimeField(db_default=Now())
+
+
+class Drawn(models.Model):
+    name = models.CharField(max_length=20)
+    lot = models.FloatField(db_default=Random())
 
 
 class OnlyKey(models.Model):

@@ -23,7 +23,7 @@ from raftdjango.backends.sqlite3.transactions import commit
 from raftdjango.writeset import Table
 from tests.backend.blind_models import (
     Colour,
-    Dated,
+    Drawn,
     Everything,
     Level,
     NamedKey,
@@ -276,7 +276,7 @@ EXECUTED: dict[str, Callable[[], Any]] = {
         update_fields=["value"],
     ),
     "ignored": lambda: Place.objects.bulk_create([Place(name="y")], ignore_conflicts=True),
-    "default that is no constant": lambda: Dated.objects.create(name="x"),
+    "default that is no constant": lambda: Drawn.objects.create(name="x"),
     "two tables": lambda: Restaurant.objects.create(name="x"),
     "expression in a create": lambda: Place.objects.create(name=Upper(Value("x"))),
     "composite key": lambda: PairKey.objects.filter(pk=(1, "r")).update(value=5),

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import datetime as dt
 import sqlite3
+import time
 import uuid
 from typing import TYPE_CHECKING
 
 import django
 import pytest
-from django.db import IntegrityError, connection
+from django.db import IntegrityError, connection, transaction
 from django.db.models import F
+from django.db.models.functions import Now
+from django.utils import timezone
 
 from tests.backend.blind_models import (
     Dated,
@@ -27,7 +30,7 @@ from tests.backend.blind_models import (
     Wrapped,
     WrappedKey,
 )
-from tests.backend.blind_support import both_ways, committed
+from tests.backend.blind_support import both_ways, committed, overtake
 
 if TYPE_CHECKING:
     pass
@@ -75,8 +78,40 @@ def test_saving_a_row_with_a_computed_column(_database: None) -> None:
 
 
 @both_ways
-def test_the_time_of_the_database_is_the_same_everywhere(_database: None) -> None:
-    assert Dated.objects.create(name="a").at == Dated.objects.get().at
+@pytest.mark.parametrize("values", [{}, {"at": Now()}], ids=["db_default", "given"])
+def test_the_time_of_the_database_travels_as_a_value(values, proposed, _database):
+    before = timezone.now() - dt.timedelta(milliseconds=1)  # SQLite's clock has no finer steps.
+    made = Dated.objects.create(name="a", **values)
+    assert proposed == [["BlindInsert"]]
+    assert before <= made.at == Dated.objects.get().at <= timezone.now()
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT at = strftime('%Y-%m-%d %H:%M:%f', at) FROM backend_dated")
+        assert cursor.fetchone() == (1,)
+
+
+@both_ways
+def test_rows_of_one_statement_get_one_time_unless_they_have_their_own(_database):
+    own = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
+    later = Now() + dt.timedelta(days=1)
+    Dated.objects.bulk_create([Dated(at=own), Dated(at=later), *[Dated() for _ in range(200)]])
+    first, second, *others = Dated.objects.order_by("pk").values_list("at", flat=True)
+    assert first == own
+    assert len(set(others)) == 1
+    assert second == others[0] + dt.timedelta(days=1)
+
+
+@committed
+def test_a_replay_keeps_the_time_that_the_block_was_told():
+    def theirs():
+        time.sleep(0.002)
+        NamedKey.objects.update(value="theirs")
+
+    NamedKey.objects.create(name="k")
+    with transaction.atomic():
+        made = Dated.objects.create(name="a")
+        NamedKey.objects.filter(pk="k").update(value="mine")
+        overtake(theirs)
+    assert (Dated.objects.get().at, NamedKey.objects.get().value) == (made.at, "mine")
 
 
 @both_ways

@@ -1,7 +1,8 @@
-"""Django's SQL compilers, with four things added.
+"""Django's SQL compilers, with five things added.
 
 * A row whose key the database would choose says so: by a key that is NULL (`statements/keys.py`).
 * The text of an ordinary INSERT comes from a cache, and is the same as Django's.
+* `Now()` in a new row becomes a value, so that the row need not be executed, and is the same in a replay.
 * Outside of blocks, a statement of known rows and literal values goes to the applier without being
   executed here (`blind`).
 * Rows read with `select_for_update()` are noted, to be checked when the block commits.
@@ -23,6 +24,8 @@ from django.core.exceptions import EmptyResultSet
 from django.db import transaction
 from django.db.backends.sqlite3.operations import DatabaseOperations
 from django.db.models import NOT_PROVIDED, AutoField, BigAutoField, SmallAutoField
+from django.db.models.expressions import DatabaseDefault
+from django.db.models.functions import Now
 from django.db.models.sql import compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
 from django.db.models.sql.constants import MULTI, NO_RESULTS, ROW_COUNT
@@ -33,6 +36,7 @@ from raftdjango.backends.sqlite3.statements.for_update import SQLCompiler
 from raftdjango.backends.sqlite3.statements.where import change_where
 from raftdjango.backends.sqlite3.transactions import commit, pieces
 from raftdjango.writeset import WHERE_LEVEL, ChangeWhere
+from raftdjango.writeset.pinning import builtin
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -60,6 +64,8 @@ PLAIN = frozenset(
 )
 """Types of values that can be nothing but a parameter."""
 _HAS_RETURNING = sqlite3.sqlite_version_info >= (3, 35)
+_NOW = "SELECT STRFTIME('%Y-%m-%d %H:%M:%f', 'NOW')"
+"""As Django has SQLite compute `Now()`."""
 _SIZED = frozenset({str, bytes, memoryview})
 _COLUMN, _COLUMN_AND_CLASS = attrgetter("column"), attrgetter("column", "__class__")
 
@@ -110,6 +116,8 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
     """Columns and parameters of the objects prepared last, when these are nothing but values."""
     _made: Any = None
     """What was prepared to be read here, for Django's own method to execute: SQL, or the text for `_rows`."""
+    _now = ""
+    """One time for all rows of the statement, as SQLite has it."""
 
     def execute_sql(self, returning_fields: Any = None) -> Any:  # type: ignore[override]
         """Insert the rows."""
@@ -171,7 +179,7 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
             tuple(map(_COLUMN, self.returning_fields or ())),
         )
         given, rows, is_plain = fields if key is None else fields[:-1], [], bool(text.row)
-        read, prepare = self.pre_save_val, self.prepare_value
+        read, prepare = super().pre_save_val, self.prepare_value
         for obj in query.objs:
             row = [prepare(field, read(field, obj)) for field in given]
             is_plain = is_plain and PLAIN.issuperset(map(type, row))
@@ -182,6 +190,20 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
             return text.sql(*self.assemble_as_sql(fields, rows))
         self._rows = text.columns, rows
         return text
+
+    def pre_save_val(self, field: Any, obj: Any) -> Any:
+        """As Django's, but `Now()` in place of such a default, which Django 6 would leave to the table."""
+        value = super().pre_save_val(field, obj)
+        if type(value) is DatabaseDefault and type(field.db_default) is Now:
+            return field.db_default
+        return value
+
+    def compile(self, node: Any) -> Any:
+        """As Django's, but the present time for `Now()`."""
+        if type(node) is not Now or node.extra:
+            return super().compile(node)
+        self._now = self._now or builtin().execute(_NOW).fetchone()[0]
+        return "%s", (self._now,)
 
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
         """Placeholders and parameters; remembered when all are values."""

@@ -31,6 +31,9 @@ if django.VERSION >= (6, 0):
             "backends.sqlite.test_creation.TestDbSignatureTests."
             "test_setup_worker_connection_respects_test_database_name",
         },
+        "A default of Now() is a parameter of the INSERT, so that the SQL names its column": {
+            "bulk_create.tests.BulkCreateTests.test_db_default_field_excluded",
+        },
         "No query is made to ask whether SQLite knows JSON": {
             "backends.sqlite.test_features.FeaturesTests.test_supports_json_field_operational_error",
         },

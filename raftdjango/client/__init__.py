@@ -189,4 +189,4 @@ def connect(alias: str) -> NodeClient:
         return factory()
     from raftdjango.client.socket import SocketClient
 
-    return SocketClient(alias)
+    return SocketClient(alias, pooled=True)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import OperationalError
 
 from raftdjango.applier import OUTCOME_GRACE_MS
-from raftdjango.client import INTERRUPTED, Outcome, channel_pb2, key_pipes
+from raftdjango.client import INTERRUPTED, Outcome, channel_pb2, idle, key_pipes
 from raftdjango.client.absence import GRACE_S, Absence, never_answers, other_user
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.stream import ConnectionLost, Stream
@@ -56,9 +56,17 @@ class SocketClient:
     """See `raftdjango.client.NodeClient`.  It serves one thread at a time."""
 
     def __init__(
-        self, alias: str, *, settings: Settings | None = None, database: Path | None = None
+        self,
+        alias: str,
+        *,
+        settings: Settings | None = None,
+        database: Path | None = None,
+        pooled: bool = False,
     ) -> None:
-        """Settings and file of the alias, unless a test brings those of several nodes."""
+        """Settings and file of the alias, unless a test brings those of several nodes.
+
+        `pooled`: `close` leaves the connection to the next such client of this process.
+        """
         settings = settings or get_settings()
         self._alias = alias
         self._group = group_of(alias)
@@ -68,6 +76,9 @@ class SocketClient:
         self._database = database or database_path(alias)
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None
+        self._pool = (self._folder, self._group, str(self._database)) if pooled else None
+        self._has_claimed = False
+        """Since the last `close`, which ends claims by ending the connection."""
         self._lock = threading.RLock()
         self._is_asking = self._was_interrupted = False
         self._cluster_time_ms = 0
@@ -148,6 +159,7 @@ class SocketClient:
 
     def offered_key(self, table: str, *, after: int) -> int:
         """See `NodeClient.offered_key`."""
+        self._take_idle()
         # Only the node's welcome says that it serves this database.
         return 0 if self._stream is None else key_pipes.take(self._folder, table, after=after)
 
@@ -165,6 +177,7 @@ class SocketClient:
         """See `NodeClient.claim`."""
         if not rows:
             return Claimed(granted=True)  # On the wire no rows are all of them.
+        self._has_claimed = True
         request = channel_pb2.Request()
         take = request.take_turn
         take.proposal_id = proposal_id
@@ -184,6 +197,7 @@ class SocketClient:
 
     def take_turn(self, proposal_id: bytes, *, timeout_s: float, longest_s: float = 0) -> bool:
         """See `NodeClient.take_turn`."""
+        self._has_claimed = True
         request = channel_pb2.Request()
         request.take_turn.proposal_id = proposal_id
         request.take_turn.longest_ms = int(1000 * longest_s)
@@ -209,7 +223,20 @@ class SocketClient:
     def close(self) -> None:
         """See `NodeClient.close`."""
         with self._lock:
-            self._disconnect()
+            stream = self._stream
+            if stream is None or self._pool is None or self._has_claimed or self._is_asking:
+                self._has_claimed = False
+                self._disconnect()
+                return
+            self._stream = None
+            told = self._level, self._cluster_time_ms, self._cluster_time_at
+            idle.keep(self._pool, idle.Idle(stream, self.transaction_bytes_max, *told))
+
+    def _take_idle(self) -> None:
+        """Without a connection, take one that another client has left."""
+        if self._stream is None and self._pool and (kept := idle.take(self._pool)):
+            self._stream, self.transaction_bytes_max, self._level = kept[:3]
+            self._cluster_time_ms, self._cluster_time_at = kept[3:]
 
     def _ask_read(
         self, request: channel_pb2.Request | None, timeout_s: float
@@ -279,6 +306,7 @@ class SocketClient:
 
     def _connected(self, deadline: float) -> Stream:
         """The open connection, or a new one that has been welcomed."""
+        self._take_idle()
         stream = self._stream
         if stream is not None:
             if stream.is_ours and stream.is_open:

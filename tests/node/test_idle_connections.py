@@ -1,0 +1,107 @@
+"""A connection to the node that is kept for the next client: when, and what it must not carry over."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.client import idle, proposal_ids
+from raftdjango.client.socket import SocketClient
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.writeset import LEVEL, Claim, VerdictKind
+from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(1, transaction_bytes_max=1024 * 1024) as cluster:
+        cluster.start()
+        cluster.leader()
+        yield cluster
+        idle.close_all()
+
+
+def pooled(cluster, database="n1"):
+    return SocketClient(
+        "default", settings=cluster.settings("n1"), database=cluster.database(database), pooled=True
+    )
+
+
+def used(cluster):
+    """A client that has asked for something."""
+    client = pooled(cluster)
+    client.refresh(timeout_s=PATIENCE_S)
+    return client
+
+
+def left(cluster):
+    """The connection of a client that was closed."""
+    client = used(cluster)
+    stream = client._stream
+    client.close()
+    return stream
+
+
+def wait_for_connections(cluster, count):
+    channel = cluster.nodes["n1"].groups[GROUP].channel
+    wait_until(lambda: len(channel) == count, f"{count} connections")
+
+
+def test_the_next_client_goes_on_with_connection_level_and_time(cluster):
+    first = pooled(cluster)
+    version = make_table(first)
+    wait_until(lambda: first.refresh(timeout_s=PATIENCE_S) and first.level() == LEVEL, "the level")
+    stream, time_ms = first._stream, first.cluster_time_ms()
+    first.close()
+    second = pooled(cluster)
+    assert second.level() == LEVEL
+    assert second.cluster_time_ms() >= time_ms
+    outcome = second.propose(*command(insert(version, 1, "a"), client=second), timeout_s=PATIENCE_S)
+    assert (outcome.verdict.kind, second._stream) == (VerdictKind.APPLIED, stream)
+    first.refresh(timeout_s=PATIENCE_S)
+    assert first._stream is not stream, "two clients never share one"
+    first.close()
+    second.close()
+
+
+@pytest.mark.parametrize("rows", [[Claim("note", (), (1,))], None], ids=["rows", "turn"])
+def test_closing_ends_claims(cluster, rows):
+    client, token = pooled(cluster), proposal_ids.next()
+    if rows:
+        assert client.claim(token, rows, timeout_s=PATIENCE_S, longest_s=60).granted
+    else:
+        assert client.take_turn(token, timeout_s=PATIENCE_S, longest_s=60)
+    client.close()
+    claims = cluster.nodes["n1"].groups[GROUP].claims
+    wait_until(lambda: token not in claims, "the end of the claims")
+
+
+def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(cluster):
+    left(cluster)
+    cluster.crash("n1")
+    with pytest.raises(ClusterUnavailable):
+        pooled(cluster).propose(b"id", b"command", timeout_s=0.1)
+
+
+def test_a_client_of_another_file_is_still_refused(cluster):
+    left(cluster)
+    with pytest.raises(ClusterUnavailable, match="uses database file"):
+        pooled(cluster, "other").refresh(timeout_s=PATIENCE_S)
+
+
+@pytest.mark.parametrize("why", ["forked", "old"])
+def test_a_connection_of_the_parent_or_of_long_ago_is_closed(cluster, monkeypatch, why):
+    stream = left(cluster)
+    if why == "forked":
+        stream._pid = -1  # as a child sees it
+    else:
+        monkeypatch.setattr(idle, "IDLE_S_MAX", 0)
+    client = used(cluster)
+    assert client._stream is not stream
+    wait_for_connections(cluster, 1)
+    client.close()
+
+
+def test_only_so_many_are_kept(cluster):
+    for client in [used(cluster) for _ in range(idle.STREAMS_MAX + 3)]:
+        client.close()
+    wait_for_connections(cluster, idle.STREAMS_MAX)

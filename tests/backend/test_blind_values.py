@@ -101,6 +101,19 @@ def test_rows_of_one_statement_get_one_time_unless_they_have_their_own(_database
 
 
 @committed
+def test_updates_and_deletes_take_the_time_as_a_value_too(proposed):
+    old, future = (timezone.now() + dt.timedelta(days=days) for days in (-1, 1))
+    first, second, _ = (Dated.objects.create(at=at) for at in (old, old, future))
+    proposed.clear()
+    assert Dated.objects.filter(pk=first.pk).update(at=Now()) == 1
+    assert old < Dated.objects.get(pk=first.pk).at <= timezone.now()
+    assert Dated.objects.filter(at__lte=Now()).update(name="past") == 2
+    assert proposed == [["BlindUpdate"], ["ChangeWhere"]]
+    assert Dated.objects.filter(at__gt=Now()).delete()[0] == 1
+    assert set(Dated.objects.filter(name="past")) == set(Dated.objects.all()) == {first, second}
+
+
+@committed
 def test_a_replay_keeps_the_time_that_the_block_was_told():
     def theirs():
         time.sleep(0.002)

@@ -2,7 +2,7 @@
 
 * A row whose key the database would choose says so: by a key that is NULL (`statements/keys.py`).
 * The text of an ordinary INSERT comes from a cache, and is the same as Django's.
-* `Now()` in a new row becomes a value, so that the row need not be executed, and is the same in a replay.
+* `Now()` in a write becomes a value, so that the write need not be executed, and is the same in a replay.
 * Outside of blocks, a statement of known rows and literal values goes to the applier without being
   executed here (`blind`).
 * Rows read with `select_for_update()` are noted, to be checked when the block commits.
@@ -105,7 +105,21 @@ def _insert_text(
     )
 
 
-class SQLInsertCompiler(compiler.SQLInsertCompiler):
+class _NowAsValue:
+    """What all writes have in common."""
+
+    _now = ""
+    """One time for the whole statement, as SQLite has it."""
+
+    def compile(self, node: Any) -> Any:
+        """As Django's, but the present time for `Now()`."""
+        if type(node) is not Now or node.extra:
+            return super().compile(node)  # type: ignore[misc]
+        self._now = self._now or builtin().execute(_NOW).fetchone()[0]
+        return "%s", [self._now]
+
+
+class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
     """INSERT."""
 
     connection: Any
@@ -116,8 +130,6 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
     """Columns and parameters of the objects prepared last, when these are nothing but values."""
     _made: Any = None
     """What was prepared to be read here, for Django's own method to execute: SQL, or the text for `_rows`."""
-    _now = ""
-    """One time for all rows of the statement, as SQLite has it."""
 
     def execute_sql(self, returning_fields: Any = None) -> Any:  # type: ignore[override]
         """Insert the rows."""
@@ -197,13 +209,6 @@ class SQLInsertCompiler(compiler.SQLInsertCompiler):
         if type(value) is DatabaseDefault and type(field.db_default) is Now:
             return field.db_default
         return value
-
-    def compile(self, node: Any) -> Any:
-        """As Django's, but the present time for `Now()`."""
-        if type(node) is not Now or node.extra:
-            return super().compile(node)
-        self._now = self._now or builtin().execute(_NOW).fetchone()[0]
-        return "%s", (self._now,)
 
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
         """Placeholders and parameters; remembered when all are values."""
@@ -304,7 +309,7 @@ def as_driver_returns(value: Any, declared_type: str | None) -> Any:
     return convert(value if isinstance(value, bytes) else str(value).encode())
 
 
-class _ByKey:
+class _ByKey(_NowAsValue):
     """What UPDATE and DELETE have in common."""
 
     connection: Any

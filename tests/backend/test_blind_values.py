@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import django
 import pytest
 from django.db import IntegrityError, connection, transaction
-from django.db.models import F
+from django.db.models import F, Func, Subquery, TextField
 from django.db.models.functions import Now
 from django.utils import timezone
 
@@ -98,6 +98,22 @@ def test_rows_of_one_statement_get_one_time_unless_they_have_their_own(_database
     assert first == own
     assert len(set(others)) == 1
     assert second == others[0] + dt.timedelta(days=1)
+
+
+TWICE = "date(%(expressions)s) || ' ' || strftime('%%%%H:%%%%M:%%%%f', %(expressions)s)"
+
+
+@both_ways
+@pytest.mark.parametrize("inside", ["subquery", "template"])
+def test_a_statement_has_one_time_wherever_it_asks_for_it(inside, _database):
+    Dated.objects.create()
+    for _ in range(20):  # Two readings of the clock may fall into one millisecond.
+        Dated.objects.create(
+            name=Subquery(Dated.objects.annotate(now=Now()).values("now")[:1])
+            if inside == "subquery"
+            else Func(Now(), template=TWICE, output_field=TextField())
+        )
+    assert Dated.objects.filter(name=F("at")).count() == 20
 
 
 @committed

@@ -15,7 +15,7 @@ from __future__ import annotations
 import datetime as dt
 import sqlite3
 from decimal import Decimal
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.core.exceptions import EmptyResultSet
 from django.db import transaction
 from django.db.backends.sqlite3.operations import DatabaseOperations
-from django.db.models import NOT_PROVIDED, AutoField, BigAutoField, SmallAutoField
+from django.db.models import NOT_PROVIDED, AutoField, BigAutoField, Func, SmallAutoField, Subquery
 from django.db.models.expressions import DatabaseDefault
 from django.db.models.functions import Now
-from django.db.models.sql import compiler
+from django.db.models.sql import Query, compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
 from django.db.models.sql.constants import MULTI, NO_RESULTS, ROW_COUNT
 
@@ -64,8 +64,11 @@ PLAIN = frozenset(
 )
 """Types of values that can be nothing but a parameter."""
 _HAS_RETURNING = sqlite3.sqlite_version_info >= (3, 35)
-_NOW = "SELECT STRFTIME('%Y-%m-%d %H:%M:%f', 'NOW')"
-"""As Django has SQLite compute `Now()`."""
+_NOW = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
+"""Django's SQL for `Now()`."""
+_OPAQUE = (Func, Subquery, Query)
+"""Inside these the time is a literal: a function's template may repeat an argument, and a subquery has a
+compiler of its own."""
 _SIZED = frozenset({str, bytes, memoryview})
 _COLUMN, _COLUMN_AND_CLASS = attrgetter("column"), attrgetter("column", "__class__")
 
@@ -108,15 +111,25 @@ def _insert_text(
 class _NowAsValue:
     """What all writes have in common."""
 
-    _now = ""
-    """One time for the whole statement, as SQLite has it."""
+    _is_inside = False
+
+    @cached_property
+    def _now(self) -> str:
+        """One time for the whole statement, as SQLite has it."""
+        return str(builtin().execute(f"SELECT {_NOW % ()}").fetchone()[0])
 
     def compile(self, node: Any) -> Any:
         """As Django's, but the present time for `Now()`."""
-        if type(node) is not Now or node.extra:
+        if self._is_inside or not isinstance(node, _OPAQUE):
             return super().compile(node)  # type: ignore[misc]
-        self._now = self._now or builtin().execute(_NOW).fetchone()[0]
-        return "%s", [self._now]
+        self._is_inside = True
+        try:
+            sql, parameters = super().compile(node)  # type: ignore[misc]
+        finally:
+            self._is_inside = False
+        if sql == _NOW:
+            return "%s", [self._now]
+        return (sql.replace(_NOW, f"'{self._now}'") if _NOW in sql else sql), parameters
 
 
 class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
@@ -204,10 +217,11 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         return text
 
     def pre_save_val(self, field: Any, obj: Any) -> Any:
-        """As Django's, but `Now()` in place of such a default, which Django 6 would leave to the table."""
+        """As Django's, but a default with `Now()` is written out: Django 6 would leave it to the table."""
         value = super().pre_save_val(field, obj)
-        if type(value) is DatabaseDefault and type(field.db_default) is Now:
-            return field.db_default
+        default = field.db_default
+        if type(value) is DatabaseDefault and hasattr(default, "flatten"):
+            return default if Now in map(type, default.flatten()) else value
         return value
 
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:

@@ -31,6 +31,7 @@ class Idle(NamedTuple):
     level: int
     cluster_time_ms: int
     cluster_time_at: float
+    time_may_lag: bool
 
 
 _kept: dict[Hashable, deque[Idle]] = {}

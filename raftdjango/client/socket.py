@@ -83,6 +83,7 @@ class SocketClient:
         self._is_asking = self._was_interrupted = False
         self._cluster_time_ms = 0
         self._cluster_time_at = 0.0
+        self._time_may_lag = False
         self._level = 1
         self.transaction_bytes_max = settings.transaction_bytes_max
         if why := other_user(self._path, self._database):
@@ -92,6 +93,9 @@ class SocketClient:
         """Present estimate of cluster time; asks the node once, then counts on."""
         if not self._cluster_time_at:
             self._ask_read(None, self._connect_timeout_s)
+        if self._time_may_lag:
+            # Deadlines and leases by that time could be over at once.  The leader tells the node the right one.
+            self._refresh(self._connect_timeout_s)
         elapsed_ms = int((time.monotonic() - self._cluster_time_at) * 1000)
         return self._cluster_time_ms + elapsed_ms
 
@@ -229,14 +233,14 @@ class SocketClient:
                 self._disconnect()
                 return
             self._stream = None
-            told = self._level, self._cluster_time_ms, self._cluster_time_at
+            told = self._level, self._cluster_time_ms, self._cluster_time_at, self._time_may_lag
             idle.keep(self._pool, idle.Idle(stream, self.transaction_bytes_max, *told))
 
     def _take_idle(self) -> None:
         """Without a connection, take one that another client has left."""
         if self._stream is None and self._pool and (kept := idle.take(self._pool)):
             self._stream, self.transaction_bytes_max, self._level = kept[:3]
-            self._cluster_time_ms, self._cluster_time_at = kept[3:]
+            self._cluster_time_ms, self._cluster_time_at, self._time_may_lag = kept[3:]
 
     def _ask_read(
         self, request: channel_pb2.Request | None, timeout_s: float
@@ -335,7 +339,7 @@ class SocketClient:
     ) -> channel_pb2.Answer:
         answer = stream.ask(request, deadline)
         if time_ms := answer.cluster_time_ms:
-            self._cluster_time_ms = time_ms
+            self._cluster_time_ms, self._time_may_lag = time_ms, answer.time_may_lag
             self._cluster_time_at = time.monotonic()
             self._level = max(1, answer.level)
         return answer

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
-from raftdjango.client import channel_pb2
-from raftdjango.client.socket import Doubt
+from raftdjango.client import channel_pb2, idle
+from raftdjango.client.socket import Doubt, SocketClient
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.writeset import Barrier, VerdictKind, decode_command
 from tests.node.nodes import (
@@ -138,6 +140,36 @@ def test_cluster_time_goes_on_without_asking(cluster):
     first = client.cluster_time_ms()
     cluster.crash("n1")
     wait_until(lambda: client.cluster_time_ms() > first, "time to pass")
+
+
+@pytest.mark.parametrize("pooled", [False, True])
+def test_the_time_of_a_node_that_has_not_heard_a_leader_yet_is_not_counted_on(pooled):
+    """It lacks the time that the node was down: a lock's lease from then on would be over at once."""
+    with Cluster() as cluster:
+        leader = cluster.start().leader()
+        name = next(each for each in cluster.names if each != leader)
+        make = partial(
+            SocketClient,
+            "default",
+            settings=cluster.settings(name),
+            database=cluster.database(name),
+            pooled=pooled,
+        )
+        cluster.stop(name)
+        time.sleep(1)
+        hears, cluster.network.hears = cluster.network.hears, lambda *pair: name not in pair
+        cluster.start(name)
+        client = make()
+        client.status(timeout_s=PATIENCE_S)
+        client.close()
+        cluster.network.hears = hears
+        leaders_ms = cluster.client(leader).cluster_time_ms()
+        client = make() if pooled else client
+        try:
+            assert client.cluster_time_ms() > leaders_ms - 500
+        finally:
+            client.close()
+            idle.close_all()
 
 
 def test_status_is_json_over_the_channel(cluster):

@@ -42,6 +42,7 @@ class Served(Protocol):
     node_id: str
     database: Path
     command_bytes_max: int
+    has_caught_up: bool
     group_commit: GroupCommit
     proposals: Proposals
     leases: Leases
@@ -258,7 +259,10 @@ class WorkerSession:
     def _answer(self, sequence: int) -> channel_pb2.Answer:
         group = self._group
         return channel_pb2.Answer(
-            sequence=sequence, cluster_time_ms=group.cluster_time_ms(), level=group.level
+            sequence=sequence,
+            cluster_time_ms=group.cluster_time_ms(),
+            level=group.level,
+            time_may_lag=not group.has_caught_up,
         )
 
     def _send(self, answer: channel_pb2.Answer) -> None:

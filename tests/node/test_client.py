@@ -6,6 +6,7 @@ import json
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -109,6 +110,18 @@ def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
     cluster.stop("n1")
     cluster.start("n1")
     assert client.propose(*proposal, timeout_s=PATIENCE_S).verdict.kind is VerdictKind.APPLIED
+
+
+def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster):
+    client = cluster.client("n1")
+    proposal = command(insert(make_table(client), 1, "never"), client=client)
+    waiting = cluster.nodes["n1"].groups[GROUP].group_commit
+    waiting.is_due = lambda: False
+    with ThreadPoolExecutor(1) as thread:
+        proposed = thread.submit(client.propose, *proposal, timeout_s=3)
+        wait_until(lambda: waiting._waiting, "the proposal")
+        cluster.stop("n1")
+        assert type(proposed.exception()) is ClusterUnavailable
 
 
 def test_a_forked_child_makes_a_connection_of_its_own(cluster):

@@ -15,7 +15,7 @@ from __future__ import annotations
 import datetime as dt
 import sqlite3
 from decimal import Decimal
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -29,6 +29,7 @@ from django.db.models.functions import Now
 from django.db.models.sql import Query, compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
 from django.db.models.sql.constants import MULTI, NO_RESULTS, ROW_COUNT
+from django.utils.functional import cached_property
 
 from raftdjango.backends.sqlite3.statements import blind
 from raftdjango.backends.sqlite3.statements.facts import SQLITES_OWN
@@ -109,7 +110,7 @@ def _insert_text(
 
 
 class _NowAsValue:
-    """What all writes have in common."""
+    """Compiles `Now()` in a write to the present time."""
 
     _is_inside = False
 

@@ -9,7 +9,10 @@ from django.db.models import Value
 from django.db.models.functions import Lower
 from django.db.models.sql import InsertQuery, compiler
 
-MODELS = list(apps.get_app_config("backend").get_models())
+from tests.backend.blind_models import Dated
+
+MODELS = [model for model in apps.get_app_config("backend").get_models() if model is not Dated]
+"""`Now()` differs on purpose: see `test_blind_values`."""
 
 
 @pytest.mark.django_db

@@ -183,7 +183,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         return field if ordinary else None
 
     def as_sql(self) -> Any:  # type: ignore[override]
-        """The same as Django's."""
+        """The same as Django's, but for `Now()`."""
         made, self._made = self._made or self._prepare(), None
         if not isinstance(made, InsertText):
             return made

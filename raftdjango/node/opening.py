@@ -179,8 +179,6 @@ def _core(settings: Settings, node_id: str, store: WriteAheadLog, applied_index:
             # several at once needs a fifth less processor time with eight writers.
             inflight_max=4,
             gather_ms=20,
-            # Enough for followers that keep up; more would only push other things out of the processor's caches.
-            cache_bytes_max=2 * 1024 * 1024,
             # The driver lets the log's beginning go by its own rules: see consensus/compaction.py.
             snapshots=True,
             snapshot_log_bytes=0,

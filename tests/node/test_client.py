@@ -8,12 +8,14 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from unittest import mock
 
 import pytest
 
 from raftdjango.client import channel_pb2, idle
 from raftdjango.client.socket import Doubt, SocketClient
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.channel import frames
 from raftdjango.writeset import Barrier, VerdictKind, decode_command
 from tests.node.nodes import (
     GROUP,
@@ -122,6 +124,14 @@ def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster):
         wait_until(lambda: waiting._waiting, "the proposal")
         cluster.stop("n1")
         assert type(proposed.exception()) is ClusterUnavailable
+
+
+def test_a_proposal_that_the_node_fails_to_check_is_sent_again(cluster):
+    client = cluster.client("n1")
+    proposal = command(insert(make_table(client), 1, "once"), client=client)
+    with mock.patch.object(frames, "_wrong", side_effect=[MemoryError, ""]):
+        assert client.propose(*proposal, timeout_s=5).verdict.kind is VerdictKind.APPLIED
+    assert cluster.rows("n1") == [(1, "once")]
 
 
 def test_a_forked_child_makes_a_connection_of_its_own(cluster):

@@ -7,7 +7,6 @@ point elsewhere would read one database and write another.
 from __future__ import annotations
 
 import json
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -144,7 +143,16 @@ class WorkerSession:
         return ""
 
     def _propose(self, taken: Taken, deadline: float) -> None:
-        self._group.group_commit.add(partial(self._submit, taken, deadline), len(taken.command))
+        def submit() -> None:
+            try:
+                self._submit(taken, deadline)
+            except Exception:
+                # A worker that hears nothing would wait in vain; this way it asks again.
+                if self._connection is not None:
+                    self._connection.close()
+                raise
+
+        self._group.group_commit.add(submit, len(taken.command))
 
     def _submit(self, taken: Taken, deadline: float) -> None:
         propose = taken.request.propose

@@ -49,7 +49,10 @@ class NodeClient(Protocol):
     """Largest encoded command that the node takes."""
 
     def cluster_time_ms(self) -> int:
-        """Present estimate of cluster time, for `expires_at_ms`."""
+        """Present estimate of cluster time, for `expires_at_ms`.
+
+        Waits while a node that has just started has not caught up; raises `ClusterUnavailable`.
+        """
 
     def level(self) -> int:
         """The cluster's, as this node has applied it: what a proposal may mean (docs/internals/formats.md)."""

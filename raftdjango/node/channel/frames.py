@@ -32,7 +32,7 @@ class Taken(NamedTuple):
 def take(frame: bytes) -> Taken:
     """Parse a frame; raises `DecodeError`.
 
-    Its command is looked at later, with the others of its batch: one after the other they take half the time.
+    Its command is looked at later, with the others of its batch: one after the other they take less time.
     """
     request = channel_pb2.Request.FromString(frame)
     if request.WhichOneof("body") != "propose":

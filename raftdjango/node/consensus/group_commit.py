@@ -1,6 +1,6 @@
 """When the leader appends the proposals that have come: many at once, if many workers write.
 
-A round of messages, syncs and commits costs the nodes as much as five small entries do.  So proposals wait
+A round of messages, syncs and commits costs the nodes as much as several small entries do.  So proposals wait
 while the last batch is not committed.  If that batch and those that came during its round were many, the leader
 expects their workers to write again, and waits until seven eighths as many proposals are there.  The missing
 eighth makes the batches shrink when the load falls.

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import stat
 import threading
 from collections.abc import Iterator
 from typing import Self
+from unittest.mock import Mock
 
 import pytest
+import uvloop
 
 from raftdjango.client import channel_pb2
 from raftdjango.node.channel import server as channel_module
@@ -356,3 +359,32 @@ def test_what_follows_a_large_frame_is_taken_after_it(cluster):
         raw.socket.sendall(both[-3:])
         answers = {raw.receive().sequence: None for _ in range(2)}
         assert set(answers) == {2, 3}
+
+
+@pytest.mark.parametrize("turns", range(1, 6))
+def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, turns):
+    """It would go on asking a group that was given up, while its successor serves."""
+    path = tmp_path_factory.mktemp("c") / "s"
+
+    async def connections_left():
+        channel = channel_module.Channel(path, command_bytes_max=100, session=Mock())
+        await channel.start()
+        with socket.socket(socket.AF_UNIX) as worker:
+            worker.connect(str(path))
+            stopped = asyncio.Event()
+
+            def stop_after(left):
+                if left:
+                    asyncio.get_running_loop().call_soon(stop_after, left - 1)
+                else:
+                    with pytest.raises(StopIteration):
+                        channel.stop().send(None)
+                    stopped.set()
+
+            stop_after(turns)
+            await stopped.wait()
+            for _ in range(20):
+                await asyncio.sleep(0.001)
+            return len(channel)
+
+    assert uvloop.run(connections_left()) == 0

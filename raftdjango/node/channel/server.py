@@ -53,6 +53,7 @@ class Channel:
         self._path = path
         self._session = session
         self._server: asyncio.AbstractServer | None = None
+        self.is_stopped = False
         self._connections: set[Connection] = set()
         self._input_bytes = 0
         self._paused: list[Connection] = []
@@ -63,6 +64,7 @@ class Channel:
 
     async def start(self) -> None:
         """Listen.  The caller holds the data directory's lock, so a file that is there is stale."""
+        self.is_stopped = False
         self._path.unlink(missing_ok=True)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_unix_server(
@@ -72,6 +74,7 @@ class Channel:
 
     async def stop(self) -> None:
         """Close every connection: clients come back to the node's successor and ask again."""
+        self.is_stopped = True
         if self._server is not None:
             self._server.close()
             self._path.unlink(missing_ok=True)
@@ -130,6 +133,10 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = sending_at_once(transport)
+        if self._channel.is_stopped:
+            # Accepted just before the stop.  The worker would go on asking a group that was given up.
+            self.close()
+            return
         self._session = self._channel.open_session(self)
         if self._session is None:
             self.refuse(0, channel_pb2.Refusal.BUSY, "too many workers are connected to this node")

@@ -114,11 +114,16 @@ class _Token:
 _END = _Token("end", "")
 
 
+def is_number(text: str) -> bool:
+    """Whether a numeric column makes a number of the text."""
+    return _NUMBER.fullmatch(text) is not None
+
+
 def is_exact(text: str) -> bool:
     """Whether SQLite, should it make a number of the text, makes an integer: versions of it do not
     agree on the last bit of others.
     """
-    return _NUMBER.fullmatch(text) is None or _INTEGER.fullmatch(text) is not None
+    return not is_number(text) or _INTEGER.fullmatch(text) is not None
 
 
 def may_be_parameters(parameters: Row) -> bool:

@@ -286,6 +286,17 @@ class TestConstraints(TransactionTestCase):
             fails(lambda: raw(insert, ("dear", "500.10")), "CHECK")
         assert raw("SELECT name FROM priced") == [("cheap",)]
 
+    def test_a_number_is_taken_however_it_is_written(self) -> None:
+        raw("CREATE TABLE sizes (name text NOT NULL PRIMARY KEY, size decimal UNIQUE)")
+        self.addCleanup(raw, "DROP TABLE sizes")
+        connection.close()
+        insert = 'INSERT INTO "sizes" ("name", "size") VALUES (%s, %s)'
+        with transaction.atomic():
+            raw(insert, ("first", "5"))
+            assert waiting() == 1
+            fails(lambda: raw(insert, ("second", "5.00")))
+        assert raw("SELECT name FROM sizes") == [("first",)]
+
     def test_texts_that_cannot_be_stored(self) -> None:
         with transaction.atomic():
             create("ada")

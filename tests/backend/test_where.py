@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 import datetime as dt
+import operator
+import random
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from django.db import IntegrityError, connection
-from django.db.models import Case, F, Q, Value, When
+from django.db.models import (
+    BigIntegerField,
+    Case,
+    CharField,
+    DecimalField,
+    ExpressionWrapper,
+    F,
+    FloatField,
+    Q,
+    Value,
+    When,
+)
+from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Upper
+from django.db.models.lookups import Exact, GreaterThan, In, LessThan, Range
 from django.db.transaction import atomic, set_rollback
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -37,6 +52,12 @@ TRAVELS: dict[str, Callable[[], int]] = {
     "F": lambda: ALL.filter(char__isnull=False).update(integer=F("integer") + 1),
     "two columns": lambda: ALL.update(integer=F("big") * 2 - F("integer"), big=F("integer")),
     "a tenth more": lambda: ALL.update(amount=F("amount") * Decimal("1.1")),
+    "twice a decimal": lambda: ALL.filter(amount__range=(1, Decimal("2.6"))).update(
+        amount=F("amount") * Decimal(2) + F("big")
+    ),
+    "decimals listed": lambda: ALL.exclude(amount__in=[0, Decimal("1.25888")]).update(big=9),
+    "a large number as a float": lambda: ALL.update(big=(F("big") + 2**53) * 1.0),
+    "a percent sign": lambda: ALL.update(char=RawSQL("'50%%'", [])),
     "a float": lambda: ALL.filter(number__gte=0.1).update(number=F("number") - 0.1),
     "columns compared": lambda: ALL.filter(integer__lt=F("big")).update(char=None),
     "case": lambda: ALL.update(char=Case(When(char="a", then=Value("b")), default=Value("c"))),
@@ -50,6 +71,10 @@ EXECUTED: dict[str, Callable[[], Any]] = {
     "text and a number": lambda: ALL.filter(char="a", number__lt=0.5).update(integer=1),
     "text from a number": lambda: ALL.update(char=F("number")),
     "texts added": lambda: ALL.update(text=F("char") + F("text")),
+    "a calculated decimal compared": lambda: (
+        ALL.alias(total=F("amount") * F("integer")).filter(total__lt=3).update(flag=True)
+    ),
+    "a cast in a text": lambda: ALL.update(char=RawSQL("'CAST((1) AS NUMERIC)'", [])),
     "unique": lambda: Place.objects.filter(name="a").update(name="z"),
     "key": lambda: NamedKey.objects.filter(value="v").update(name="z"),
     "generated": lambda: ALL.filter(doubled=6).update(integer=1),
@@ -151,6 +176,89 @@ def test_a_replicated_condition_equals_executing_the_statement(
         assert ALL.filter(text="b").filter(where).update(**changes) == count
     a, b = (list(ALL.filter(text=text).order_by("pk").values_list(*values)) for text in "ab")
     assert a == b
+
+
+NUMBERS = [0, 1, 5, 10, -2, 2**53 + 1, 1.0, 1.5, 0.1, *map(Decimal, ["5", "5.00", "10", "1.50"])]
+TEXTS = ["1.5", "1.50", "10", "5", "9.5", "a"]
+KINDS = [BigIntegerField(), FloatField(), DecimalField(max_digits=30, decimal_places=5)]
+NUMERIC_COLUMNS = ["integer", "big", "number", "amount"]
+
+
+class Expressions:
+    """Random ones, of numbers and of texts that look like numbers, with any declared type."""
+
+    def __init__(self, seed):
+        self.rng = random.Random(seed)
+        self.mixes = seed % 2
+
+    def value(self):
+        return self.rng.choice(NUMBERS + TEXTS * self.mixes)
+
+    def column(self):
+        return self.rng.choice(NUMERIC_COLUMNS * 3 + ["char"] * self.mixes)
+
+    def any(self, depth):
+        rng = self.rng
+        kind = rng.choice(KINDS + [CharField()] * self.mixes)
+        how = rng.choice("ffv" + "ccccwo" * (depth > 0))
+        if how in "fv":
+            return F(self.column()) if how == "f" else Value(self.value())
+        first, second = self.any(depth - 1), self.any(depth - 1)
+        if how == "w":
+            return Case(When(self.condition(0), then=first), default=second, output_field=kind)
+        if how == "o":
+            return Coalesce(first, second, output_field=kind)
+        made = rng.choice([operator.add, operator.sub, operator.mul])(first, second)
+        made.output_field = kind
+        return made if rng.random() < 0.8 else ExpressionWrapper(made, kind)
+
+    def condition(self, depth):
+        rng = self.rng
+        left, lookup = self.any(depth), rng.choice([Exact, LessThan, GreaterThan, In, Range])
+        sides = [rng.choice(NUMBERS) if rng.random() < 0.7 else self.any(0) for _ in range(2)]
+        if self.mixes and rng.random() < 0.5:
+            sides = [Value(rng.choice(TEXTS)) for _ in sides]
+        made = Q(lookup(left, sides if lookup in {In, Range} else sides[0]))
+        return made if rng.random() < 0.7 else made | ~self.condition(0)
+
+
+@committed
+@pytest.mark.parametrize("seed", range(4))
+def test_any_expression_that_travels_equals_executing_it(proposed, seed):
+    expressions, travelled = Expressions(seed), 0
+    rng = expressions.rng
+    rows = [
+        Everything(
+            pk=pk,
+            char=rng.choice(TEXTS),
+            integer=rng.choice([None, 1, 5, 10]),
+            big=rng.choice([-2, 1, 5, 2**53 + 1]),
+            number=rng.choice([None, 0.1, 1.5, 5.0]),
+            amount=rng.choice([None, 1, 10, Decimal("1.5")]),
+        )
+        for pk in range(1, 9)
+    ]
+    for _ in range(250):
+        ALL.all().delete()
+        ALL.bulk_create(rows)
+        where = expressions.condition(2) if rng.random() < 0.6 else Q()
+        changes = {"level": 1} if where else {expressions.column(): expressions.any(2)}
+        with atomic(), never_blind():
+            executed = ALL.filter(where).update(**changes), contents()
+            set_rollback(True)
+        proposed.clear()
+        assert (ALL.filter(where).update(**changes), contents()) == executed, (where, changes)
+        travelled += proposed == [["ChangeWhere"]]
+    assert travelled > 50
+
+
+@committed
+def test_a_large_delete_by_a_calculated_decimal_leaves_other_rows():
+    count = statements.ROWS_MIN
+    ALL.bulk_create([Everything(amount=10, integer=n) for n in (1, 50) for _ in range(count)])
+    cheap = ALL.alias(total=F("amount") * F("integer")).filter(total__lt=100)
+    assert cheap.delete()[0] == count
+    assert list(ALL.values_list("integer", flat=True)) == [50] * count
 
 
 @committed

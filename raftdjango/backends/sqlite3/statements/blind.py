@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.writeset import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere
 from raftdjango.writeset.pinning import builtin
-from raftdjango.writeset.repeatable import is_exact
+from raftdjango.writeset.repeatable import is_number
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -100,7 +100,7 @@ def numbers_in(row: Row, places: Sequence[int]) -> Row:
     """The row with numbers for the texts at these places that look like some."""
     values = list(row)
     for at in places:
-        if type(value := row[at]) is str and not is_exact(value):
+        if type(value := row[at]) is str and is_number(value):
             values[at] = _number(value)
     return tuple(values)
 

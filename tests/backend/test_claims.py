@@ -9,14 +9,14 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
 from raftdjango.testing.consensus import Consensus, InProcessClient
 from raftdjango.writeset import Claimed
 from tests.backend.helpers import elsewhere, entries, together
-from tests.backend.models import Account, Tag
+from tests.backend.models import Account, Booking, Tag
 
 ROUNDS = 8
 
@@ -177,6 +177,23 @@ class TestClaims(TransactionTestCase):
         for work in (get_or_create, update_or_create):
             made = self.together(work)
             assert [sum(each) for each in zip(*made, strict=True)] == [1] * ROUNDS, work
+
+    def test_all_but_one_catch_the_error_of_a_value_that_is_taken(self) -> None:
+        ada = Account.objects.get(name="ada")
+
+        def create(name: str) -> bool:
+            with transaction.atomic():
+                Booking.objects.create(account=ada)
+                try:
+                    with transaction.atomic():
+                        Account.objects.create(name=name)
+                except IntegrityError:
+                    return False
+                return True
+
+        made = self.together(create)
+        assert [sum(each) for each in zip(*made, strict=True)] == [1] * ROUNDS
+        assert Booking.objects.count() == len(made) * ROUNDS
 
     def test_a_row_is_deleted_by_one(self) -> None:
         Tag.objects.bulk_create(Tag(slug=f"new{n}") for n in range(ROUNDS))

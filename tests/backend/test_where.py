@@ -319,3 +319,21 @@ def test_other_rows_than_it_told_of_are_a_conflict() -> None:
     with pytest.raises(TransactionConflict):
         ALL.filter(char="a").delete()
     assert ALL.count() == statements.ROWS_MIN
+
+
+@committed
+@pytest.mark.parametrize("where", [Q(), Q(char="a") | Q(char="b")], ids=["all", "some"])
+def test_rows_that_come_meanwhile_stay(where):
+    many()
+    overtake(lambda: ALL.create(char="a", text="new"))
+    assert ALL.filter(where).delete()[0] == statements.ROWS_MIN + 1
+    assert ALL.get().text == "new"
+
+
+@committed
+def test_a_row_that_no_longer_meets_the_condition_is_a_conflict():
+    many()
+    overtake(lambda: ALL.filter(integer=0).update(char="kept"))
+    with pytest.raises(TransactionConflict):
+        ALL.filter(char="a").delete()
+    assert ALL.count() == statements.ROWS_MIN + 1

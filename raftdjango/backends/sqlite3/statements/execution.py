@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -79,6 +79,8 @@ QUERY_WAIT_S, READS_ALONE_S = 1.0, 10.0
 
 ROWS_MIN = 500
 """So many rows have to be deleted for the statement to wait for the commit."""
+NAMED_ROWS_MAX = 50_000
+"""Up to so many of them are remembered, in case more rows meet its condition by then."""
 
 _SAVEPOINTS = frozenset({Kind.SAVEPOINT, Kind.RELEASE, Kind.ROLLBACK_TO})
 _WRITES = frozenset({Kind.WRITE, Kind.SEQUENCE, Kind.SCHEMA})
@@ -222,6 +224,12 @@ class Statements:
                 ((found,),) = transaction.connection.execute(count, (*change.parameters, most))
                 if found < ROWS_MIN:
                     return None
+            if found <= NAMED_ROWS_MAX:
+                with suppress(sqlite3.OperationalError):  # The table is WITHOUT ROWID.
+                    named = f"SELECT group_concat(_rowid_) {where}"
+                    ((block.rows_to_delete,),) = transaction.connection.rows(
+                        named, change.parameters
+                    )
         transaction.note_view()
         answer = Answer(None, found)
         answer.count_seen = True
@@ -229,6 +237,17 @@ class Statements:
         block.waiting.append(replace(change, expected_rows=found))
         block.waiting_tables.add(ANY_TABLE)
         return int(found)
+
+    def _narrow_delete(self, block: Block) -> None:
+        """The DELETE that waited has found another number of rows: have its replay leave the new ones.
+
+        An executed DELETE would have left them, too.
+        """
+        step = block.script.steps[0]
+        assert isinstance(step, Step)
+        head, _, condition = step.sql.partition(" WHERE ")
+        sql = f"{head} WHERE _rowid_ IN ({block.rows_to_delete}) AND ({condition or 1})"
+        block.script.steps[0] = replace(step, sql=sql)
 
     def _in_test(self, statement: Statement) -> None:
         """In a test's transaction, which is overtaken by none."""
@@ -330,7 +349,11 @@ class Statements:
         if not statement.is_of_rows:
             return False
         if is_insert(statement.sql):
-            return has_upsert(statement.sql) or self._looked_for_it(statement)
+            return (
+                has_upsert(statement.sql)
+                or self._looked_for_it(statement)
+                or self._may_be_caught(statement)
+            )
         return not self.replication.changes_by_key(statement.sql)
 
     def _looked_for_it(self, statement: Statement) -> bool:
@@ -346,6 +369,13 @@ class Statements:
                     and table in step.sql
                 )
         return False
+
+    def _may_be_caught(self, statement: Statement) -> bool:
+        """Whether an INSERT of unique values stands in a savepoint, as it does where code catches its error."""
+        if not self.transaction.block.savepoints:
+            return False
+        quoted = self.replication.quoted(inserted_into(statement.sql))
+        return quoted is not None and bool(quoted.spec.unique or quoted.spec.rowid_key is None)
 
     def claim_read(self, rows: Iterable[Claim], wanted: Wanted) -> tuple[Claim, ...] | None:
         """Claim the rows that the last statement has read; those of them that other blocks keep (SKIP).
@@ -631,6 +661,8 @@ class Statements:
                 self._rerun_after(beaten)
 
     def _rerun_after(self, beaten: TransactionConflict) -> None:
+        if self.transaction.block.rows_to_delete:
+            self._narrow_delete(self.transaction.block)
         try:
             self.rerun()
         except TransactionConflict as difference:

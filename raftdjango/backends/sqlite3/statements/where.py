@@ -11,7 +11,7 @@ import re
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db.backends.sqlite3.base import FORMAT_QMARK_REGEX  # type: ignore[attr-defined]
+from django.db.backends.sqlite3.base import FORMAT_QMARK_REGEX
 
 from raftdjango.backends.sqlite3.statements.blind import (
     NUMERIC,
@@ -137,8 +137,9 @@ def _values(quoted: Quoted, expression: Expression, given: Row) -> Row | None:
         if affinity == NUMERIC and REAL in affinities and not term.calculates:
             return None
         numbers = _numbers(expression, given)
-        is_stored = numbers is not None and column and not term.calculates
-        return tuple(map(_stored, numbers or ())) if is_stored else numbers
+        if numbers is None or term.calculates or not column:
+            return numbers
+        return tuple(map(_stored, numbers))
     if had_casts:
         return None
     if term.is_value and type(given[0]) is not float:
@@ -150,7 +151,7 @@ def _values(quoted: Quoted, expression: Expression, given: Row) -> Row | None:
 
 def _numbers(expression: Expression, given: Row) -> Row | None:
     """The parameters of an expression over numeric columns, converted here; None if that is in doubt."""
-    numbers = []
+    numbers: list[Value] = []
     for value, conversion in zip(given, expression.conversions, strict=True):
         if conversion == BY_COLUMN:
             numbers += numbers_in((value,), (0,))

@@ -50,6 +50,8 @@ class Block:
     """By table and columns' places: unique values that they give, and keys of the rows that they change."""
     waiting_keys: dict[str, int] = field(default_factory=dict)
     """By table: the largest key that was leased for rows that wait."""
+    rows_to_delete: str = ""
+    """Of a DELETE that waits: the rowids that it has found, with commas between."""
     marks: list[int] = field(default_factory=list)
     """Of each savepoint: how many changes waited when it was opened."""
     statements: int = 0
@@ -102,6 +104,7 @@ class Block:
         self.waiting_tables.clear()
         self.waiting_values.clear()
         self.waiting_keys.clear()
+        self.rows_to_delete = ""
 
     def begin_again(self) -> None:
         """Forget what the last run left behind."""

@@ -179,11 +179,19 @@ class TestClaims(TransactionTestCase):
             assert [sum(each) for each in zip(*made, strict=True)] == [1] * ROUNDS, work
 
     def test_all_but_one_catch_the_error_of_a_value_that_is_taken(self) -> None:
+        self.race_in_savepoints(executed=False)
+
+    def test_so_they_do_where_the_insert_is_executed(self) -> None:
+        self.race_in_savepoints(executed=True)
+
+    def race_in_savepoints(self, executed: bool) -> None:
         ada = Account.objects.get(name="ada")
 
         def create(name: str) -> bool:
             with transaction.atomic():
                 Booking.objects.create(account=ada)
+                if executed:
+                    Booking.objects.filter(pk=0).exists()
                 try:
                     with transaction.atomic():
                         Account.objects.create(name=name)

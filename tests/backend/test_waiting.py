@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 from unittest import mock
-from unittest.mock import patch
 
 import pytest
 from django.db import IntegrityError, OperationalError, connection, transaction
@@ -12,7 +11,6 @@ from django.db.models import F
 from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3.statements import waiting as waiting_writes
-from raftdjango.backends.sqlite3.statements.execution import Statements
 from raftdjango.backends.sqlite3.transactions.block import State
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.models import NamedLock
@@ -31,11 +29,6 @@ def waiting() -> int:
     count = len(transaction.block.waiting)
     assert transaction.state is (State.READING if count else State.WRITING)
     return count
-
-
-def waiting_in_savepoints():
-    """Unique values wait there, too: these tests need savepoints to go on after an error."""
-    return patch.object(Statements, "_may_be_caught", return_value=False)
 
 
 def balance(name: str = "ada") -> int:
@@ -222,16 +215,7 @@ class TestWaiting(TransactionTestCase):
             create("fred")
         assert names() == ["ada", "bob", "carl", "dora", "eva", "fred"]
 
-    def test_rows_without_unique_values_wait_in_a_savepoint(self) -> None:
-        ada = create("ada")
-        with transaction.atomic(), transaction.atomic():
-            Booking.objects.create(account=ada)
-            assert waiting() == 1
-            create("bob")
-            assert waiting() == 0
-
     def test_savepoints(self) -> None:
-        self.enterContext(waiting_in_savepoints())
         with transaction.atomic():
             create("ada")
             with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -250,9 +234,6 @@ class TestWaiting(TransactionTestCase):
 
 class TestConstraints(TransactionTestCase):
     """They fail where the statement stands, as on any database."""
-
-    def setUp(self) -> None:
-        self.enterContext(waiting_in_savepoints())
 
     def test_unique_values(self) -> None:
         create("ada")

@@ -18,6 +18,8 @@ from django.db.models import (
     ExpressionWrapper,
     F,
     FloatField,
+    IntegerField,
+    Model,
     Q,
     Value,
     When,
@@ -26,6 +28,7 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Upper
 from django.db.models.lookups import Exact, GreaterThan, In, LessThan, Range
 from django.db.transaction import atomic, set_rollback
+from django.test.utils import isolate_apps
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -33,6 +36,7 @@ from raftdjango.backends.sqlite3.statements import execution as statements
 from raftdjango.exceptions import TransactionConflict
 from tests.backend.blind_models import Everything, NamedKey, Place, Visit
 from tests.backend.blind_support import both_ways, committed, never_blind, overtake
+from tests.backend.helpers import raw
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -62,6 +66,7 @@ TRAVELS: dict[str, Callable[[], int]] = {
     "columns compared": lambda: ALL.filter(integer__lt=F("big")).update(char=None),
     "case": lambda: ALL.update(char=Case(When(char="a", then=Value("b")), default=Value("c"))),
     "coalesce": lambda: ALL.update(positive=Coalesce("positive", 0)),
+    "one more than none": lambda: ALL.update(positive=Coalesce("positive", 0) + 1),
     "foreign key": lambda: Visit.objects.update(place=Place.objects.first()),
 }
 EXECUTED: dict[str, Callable[[], Any]] = {
@@ -75,6 +80,9 @@ EXECUTED: dict[str, Callable[[], Any]] = {
         ALL.alias(total=F("amount") * F("integer")).filter(total__lt=3).update(flag=True)
     ),
     "a cast in a text": lambda: ALL.update(char=RawSQL("'CAST((1) AS NUMERIC)'", [])),
+    "a calculation within": lambda: ALL.update(at=RawSQL('COALESCE("day", "at", 2 - 1)', [])),
+    "a sign": lambda: ALL.update(day=RawSQL('+"at"', [])),
+    "a column twice": lambda: Visit.objects.update(place=None, place_id=Place.objects.first().pk),
     "unique": lambda: Place.objects.filter(name="a").update(name="z"),
     "key": lambda: NamedKey.objects.filter(value="v").update(name="z"),
     "generated": lambda: ALL.filter(doubled=6).update(integer=1),
@@ -301,7 +309,7 @@ def test_whatever_follows_it_in_the_block_sees_what_it_did(proposed: list[list[s
     many()
     proposed.clear()
     with atomic():
-        ALL.filter(char="a").delete()
+        ALL.filter(char="a")._raw_delete("default")  # As a delete() that cascades begins.
         assert ALL.get().char == "b"
         ALL.create(char="c")
     assert ALL.count() == 2
@@ -337,3 +345,61 @@ def test_a_row_that_no_longer_meets_the_condition_is_a_conflict():
     with pytest.raises(TransactionConflict):
         ALL.filter(char="a").delete()
     assert ALL.count() == statements.ROWS_MIN + 1
+
+
+@committed
+def test_in_a_block_it_is_executed_so_that_new_rows_do_no_harm():
+    many()
+    with atomic():
+        assert ALL.filter(char="a").delete()[0] == statements.ROWS_MIN
+        overtake(lambda: ALL.create(char="a"))
+        assert not connection.replication.transaction.block.waiting
+        Place.objects.create(name="audit")
+    assert ALL.filter(char="a").count() == 1
+
+
+@committed
+def test_rows_are_not_named_by_rowids_that_a_migration_changes():
+    NamedKey.objects.bulk_create(NamedKey(name=f"k{n}") for n in range(statements.ROWS_MIN + 1))
+    NamedKey.objects.filter(name="k0").delete()
+
+    def renumber_and_create():
+        with connection.schema_editor() as editor:
+            editor._remake_table(NamedKey)
+        NamedKey.objects.create(name="new")
+
+    overtake(renumber_and_create)
+    with pytest.raises(TransactionConflict):
+        NamedKey.objects.all().delete()
+    assert NamedKey.objects.count() == statements.ROWS_MIN + 1
+
+
+@pytest.fixture
+def model_of(transactional_db):
+    """Makes a table `odd` of the columns given, whose key is `id`, and a model for it."""
+
+    def make(columns, key):
+        raw(f"CREATE TABLE odd ({columns})")
+        with isolate_apps("tests.backend"):
+            meta = type("Meta", (), {"db_table": "odd", "app_label": "backend"})
+            fields = {"id": key, "other": IntegerField(null=True)}
+            return type("Odd", (Model,), {**fields, "Meta": meta, "__module__": __name__})
+
+    yield make
+    raw("DROP TABLE odd")
+
+
+def test_a_large_delete_that_cascades_within_its_table(model_of):
+    columns = "id integer PRIMARY KEY, other integer REFERENCES odd ON DELETE CASCADE"
+    odd = model_of(columns, IntegerField(primary_key=True)).objects
+    count = statements.ROWS_MIN
+    odd.bulk_create(odd.model(n, 1 if n > 1 else None) for n in range(1, count + 1))
+    odd.filter(pk__gt=0).delete()
+    assert not odd.exists()
+
+
+def test_keys_that_a_collation_makes_equal_count_once(model_of):
+    columns = "id text NOT NULL PRIMARY KEY COLLATE NOCASE, other integer"
+    odd = model_of(columns, CharField(primary_key=True)).objects
+    odd.create(id="a")
+    assert odd.filter(pk__in=["a", "A"]).update(other=1) == 1

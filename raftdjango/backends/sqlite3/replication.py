@@ -170,9 +170,14 @@ class Replication:
         return self._is_unobserved()
 
     def begins_block(self) -> bool:
-        """Whether a statement now would be the first of a block, and need not be executed here."""
+        """Whether a statement now would be the first of Django's own block, and need not be executed here.
+
+        In a block around that one, more statements would follow and have it executed on a newer view.
+        """
         return (
             not self.in_autocommit()
+            and self.wrapper.commit_on_exit
+            and len(self.wrapper.atomic_blocks) == 1
             and not self.nested.active
             and not self.transaction.block.script.steps
             and self.transaction.block.script.complete

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from contextlib import ExitStack, closing, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -82,6 +82,10 @@ ROWS_MIN = 500
 NAMED_ROWS_MAX = 50_000
 """Up to so many of them are remembered, in case more rows meet its condition by then."""
 
+_ACTIONS_SQL = (
+    "SELECT 1 FROM main.sqlite_master AS m, pragma_foreign_key_list(m.name) AS f"
+    " WHERE m.type = 'table' AND f.\"table\" = ? COLLATE NOCASE AND f.on_delete != 'NO ACTION'"
+)
 _SAVEPOINTS = frozenset({Kind.SAVEPOINT, Kind.RELEASE, Kind.ROLLBACK_TO})
 _WRITES = frozenset({Kind.WRITE, Kind.SEQUENCE, Kind.SCHEMA})
 _NO_ANSWERS = (ReplicationError, GaveWay)
@@ -224,12 +228,14 @@ class Statements:
                 ((found,),) = transaction.connection.execute(count, (*change.parameters, most))
                 if found < ROWS_MIN:
                     return None
-            if found <= NAMED_ROWS_MAX:
-                with suppress(sqlite3.OperationalError):  # The table is WITHOUT ROWID.
-                    named = f"SELECT group_concat(_rowid_) {where}"
-                    ((block.rows_to_delete,),) = transaction.connection.rows(
-                        named, change.parameters
-                    )
+            if transaction.connection.rows(_ACTIONS_SQL, (change.table.name,)):
+                return None  # SQLite does not count the rows that these delete.
+            key = transaction.capture.spec(change.table.name).rowid_key
+            if key is not None and found <= NAMED_ROWS_MAX:
+                key = f"{quote(change.table.name)}.{quote(key)}"
+                named = f"SELECT group_concat({key}) {where}"
+                ((keys,),) = transaction.connection.rows(named, change.parameters)
+                block.rows_to_delete = f"{key} IN ({keys})"
         transaction.note_view()
         answer = Answer(None, found)
         answer.count_seen = True
@@ -246,7 +252,7 @@ class Statements:
         step = block.script.steps[0]
         assert isinstance(step, Step)
         head, _, condition = step.sql.partition(" WHERE ")
-        sql = f"{head} WHERE _rowid_ IN ({block.rows_to_delete}) AND ({condition or 1})"
+        sql = f"{head} WHERE {block.rows_to_delete} AND ({condition or 1})"
         block.script.steps[0] = replace(step, sql=sql)
 
     def _in_test(self, statement: Statement) -> None:
@@ -266,7 +272,7 @@ class Statements:
             claims: Sequence[Claim] = ()
             try:
                 with transaction.in_statement():
-                    if self._tells_of_rows(statement):
+                    if self._tells_of_rows(statement) or self.may_be_caught(statement):
                         transaction.start_writing()
                         before = transaction.capture.length()
                         self._perform(statement)
@@ -285,7 +291,7 @@ class Statements:
                 self._lose(conflict)
             if self._missed_its_row(statement) and self._catch_up():
                 continue
-            if not claims or self._claim(claims) is not None:
+            if not claims or self.claim(claims) is not None:
                 return
 
     def _is_contended(self, sql: str) -> bool:
@@ -349,11 +355,7 @@ class Statements:
         if not statement.is_of_rows:
             return False
         if is_insert(statement.sql):
-            return (
-                has_upsert(statement.sql)
-                or self._looked_for_it(statement)
-                or self._may_be_caught(statement)
-            )
+            return has_upsert(statement.sql) or self._looked_for_it(statement)
         return not self.replication.changes_by_key(statement.sql)
 
     def _looked_for_it(self, statement: Statement) -> bool:
@@ -370,12 +372,10 @@ class Statements:
                 )
         return False
 
-    def _may_be_caught(self, statement: Statement) -> bool:
-        """Whether an INSERT of unique values stands in a savepoint, as it does where code catches its error."""
-        if not self.transaction.block.savepoints:
-            return False
-        quoted = self.replication.quoted(inserted_into(statement.sql))
-        return quoted is not None and bool(quoted.spec.unique or quoted.spec.rowid_key is None)
+    def may_be_caught(self, statement: Statement) -> bool:
+        """Whether it inserts one row in a savepoint, as code does that catches the error of a taken value."""
+        is_one = statement.is_of_rows and not statement.many and "), (" not in statement.sql
+        return bool(self.transaction.block.savepoints) and is_one and is_insert(statement.sql)
 
     def claim_read(self, rows: Iterable[Claim], wanted: Wanted) -> tuple[Claim, ...] | None:
         """Claim the rows that the last statement has read; those of them that other blocks keep (SKIP).
@@ -384,12 +384,12 @@ class Statements:
         """
         script = self.transaction.block.script
         step = script.steps.pop() if script.complete else None  # Its code has not been told yet.
-        taken = self._claim(rows, wanted)
+        taken = self.claim(rows, wanted)
         if taken == () and step is not None:
             script.steps.append(step)
         return taken
 
-    def _claim(
+    def claim(
         self, rows: Iterable[Claim], wanted: Wanted = Wanted.WAIT
     ) -> tuple[Claim, ...] | None:
         """Have rows of the statement under way to the block alone; None: it has another view now."""

@@ -24,6 +24,7 @@ from raftdjango.backends.sqlite3.statements.facts import ANY_TABLE
 from raftdjango.backends.sqlite3.statements.keys import Keyless, Reservation
 from raftdjango.backends.sqlite3.statements.plans import InsertPlan, plan_of
 from raftdjango.backends.sqlite3.transactions.block import State
+from raftdjango.backends.sqlite3.transactions.claims import of_unique_values
 from raftdjango.writeset import Insert, Update, row_digest
 
 if TYPE_CHECKING:
@@ -129,18 +130,11 @@ class Waiting:
             raise _Unsure  # Where there is no lease, only SQLite knows which key is next.
         given = storage_row(statement.params)
         rows = _checked_rows(rules, [given[at::width] for at in order])
-        taken: set[tuple[str, tuple[int, ...], Row]] = set()
-        for places, sql in rules.unique:
-            for row in rows:
-                values = tuple([row[place] for place in places])
-                named = table.name, places, values
-                if None in values:
-                    continue
-                if named in taken or named in block.waiting_values:
-                    raise _Unsure
-                if self._transaction.connection.rows(sql, values):
-                    raise _Unsure
-                taken.add(named)
+        taken = self._unique_values(rules, rows)
+        statements = self._replication.statements
+        is_claimed = taken and statements.may_be_caught(statement)
+        if is_claimed and statements.claim(of_unique_values(rules.spec, rows[0])) is None:
+            raise _Unsure
         block.waiting_values |= taken
         block.waiting.extend([Insert(table, row) for row in rows])
         last: int | None = None
@@ -154,6 +148,25 @@ class Waiting:
             statement.cursor.answer_unexecuted(Unexecuted(len(rows), last, names), keys)
         else:
             statement.cursor.answer_unexecuted(Unexecuted(len(rows), last))
+
+    def _unique_values(
+        self, rules: Rules, rows: list[Row]
+    ) -> set[tuple[str, tuple[int, ...], Row]]:
+        """Those that new rows take; `_Unsure` if one of them is taken already."""
+        transaction = self._transaction
+        taken: set[tuple[str, tuple[int, ...], Row]] = set()
+        for places, sql in rules.unique:
+            for row in rows:
+                values = tuple([row[place] for place in places])
+                named = rules.spec.name, places, values
+                if None in values:
+                    continue
+                if named in taken or named in transaction.block.waiting_values:
+                    raise _Unsure
+                if transaction.connection.rows(sql, values):
+                    raise _Unsure
+                taken.add(named)
+        return taken
 
     def _update(self, statement: Statement, plan: UpdatePlan) -> None:
         rules, params = plan.rules, statement.params

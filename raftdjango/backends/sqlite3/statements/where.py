@@ -42,6 +42,7 @@ _COMPARISON = (
     r"(?:(?:[<>]=?|=) \?|BETWEEN \? AND \?|IN \(\?(?:, \?)*+\))(?=$|\)| (?:AND|OR|THEN)\b)"
 )
 _PARAMETERS = re.compile(rf"(?P<compared>{_COMPARISON})|{_CAST_PARAMETER}|\?")
+_TOKEN = re.compile(rf"{_NAME}|'[^']*'|\w+|\S")
 BY_COLUMN = "by column"
 
 
@@ -67,7 +68,9 @@ def change_where(quoted: Quoted, sql: str, parameters: Sequence[Any]) -> ChangeW
         return None
     text, expressions = read
     columns = tuple(quoted.positions.get(each.column, -1) for each in expressions if each.column)
-    if -1 in columns or not quoted.spec.kept_unique.isdisjoint(columns):
+    if -1 in columns or len(set(columns)) < len(columns):
+        return None
+    if not quoted.spec.kept_unique.isdisjoint(columns):
         return None  # Whether a unique value is taken meanwhile depends on the order.
     if len(parameters) != sum(each.term.parameters for each in expressions):
         return None
@@ -106,9 +109,24 @@ def _read(sql: str) -> tuple[str, tuple[Expression, ...]] | None:
         expressions.append(Expression(column, term, had_casts, conversions))
     for _, term in reversed(terms):
         if term.calculates:
+            if not _ends_in_calculation(text[term.start : term.end]):
+                return None
             # Versions of SQLite do not agree on how to store -0.0, and adding 0 changes no other number.
             text = f"{text[: term.start]}({text[term.start : term.end]}) + 0 {text[term.end :]}"
     return text, tuple(expressions)
+
+
+def _ends_in_calculation(sql: str) -> bool:
+    """Whether the expression comes to a number for sure, unlike `COALESCE(a - 1, b)` or `+a`."""
+    depth, before, operators, others = 0, "(", [], []
+    for part in _TOKEN.findall(sql):
+        depth += (part == "(") - (part == ")")
+        if part in {"+", "-", "*"} and before not in {"(", ",", "+", "-", "*"}:
+            operators.append(depth)
+        elif part not in {"(", ")"}:
+            others.append(depth)
+        before = part
+    return bool(operators) and min(operators) <= min(others, default=0)
 
 
 def _conversions(sql: str) -> tuple[str, ...]:

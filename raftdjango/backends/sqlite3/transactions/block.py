@@ -51,7 +51,7 @@ class Block:
     waiting_keys: dict[str, int] = field(default_factory=dict)
     """By table: the largest key that was leased for rows that wait."""
     rows_to_delete: str = ""
-    """Of a DELETE that waits: the rowids that it has found, with commas between."""
+    """Of a DELETE that waits: a condition that names the rows it has found, if their keys are integers."""
     marks: list[int] = field(default_factory=list)
     """Of each savepoint: how many changes waited when it was opened."""
     statements: int = 0

@@ -111,7 +111,7 @@ def of_changes(capture: Capture, after: int, *, new: bool) -> Sequence[Claim]:
         spec = capture.specs[number]
         row = values[: len(spec.table.columns)]
         if new and op in {INSERTED, NEW}:
-            claims.extend(_unique_values(spec, row))
+            claims.extend(of_unique_values(spec, row))
         elif not new and op in {OLD, DELETED}:
             claims.append(Claim(spec.name, (), spec.table.key_of(row)))
     return claims
@@ -132,7 +132,8 @@ def of_write_set(write_set: WriteSet) -> Sequence[Claim]:
     return claims if len(claims) <= ROWS_MAX else ()
 
 
-def _unique_values(spec: TableSpec, row: Row) -> Iterator[Claim]:
+def of_unique_values(spec: TableSpec, row: Row) -> Iterator[Claim]:
+    """Claims of the values that no other row may have."""
     if spec.rowid_key is None:  # Else keys are leased, and no two blocks have the same.
         yield Claim(spec.name, (), spec.table.key_of(row))
     for places in spec.unique:

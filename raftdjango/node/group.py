@@ -290,6 +290,11 @@ class Group:
         """Empty until the cluster has formed."""
         return self.formation.cluster_id
 
+    @property
+    def shown_index(self) -> int:
+        """The last entry that the database shows; the loop may not have heard of it."""
+        return self._opened.applier.state.applied_index
+
     def now(self) -> float:
         """The clock of deadlines."""
         return time.monotonic()

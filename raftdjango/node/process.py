@@ -216,7 +216,7 @@ class RaftNode:
         name = before.name
         try:
             if taking is not None:
-                await asyncio.to_thread(taking.install)
+                await asyncio.to_thread(taking.install, before.shown_index)
             self._add(open_group(self.settings, name, before.database))
             self.groups[name].first_ready = before.first_ready
             await self.groups[name].start()

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import shutil
 import sqlite3
+import threading
 from contextlib import closing
 from itertools import chain, repeat
 from types import SimpleNamespace
@@ -28,8 +29,9 @@ from raftdjango.node.errors import StartRefused
 from raftdjango.node.group import Group
 from raftdjango.node.peers.peer_pb2 import CopyPart, Join
 from raftdjango.node.versions import versions
-from raftdjango.writeset import MEMBERS_LEVEL, ChangeMember, HandOver, MemberRole
+from raftdjango.writeset import MEMBERS_LEVEL, Barrier, ChangeMember, HandOver, MemberRole
 from tests.api.machines import GROUP, Machines, free_urls, on_machines, until
+from tests.cluster.harness import dump
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -165,6 +167,41 @@ def test_the_first_machine_takes_a_copy_from_members_that_its_settings_lack(tmp_
         await until(lambda: groups[GROUP] is not before and status(machines, "n1")["ready"])
 
     on_machines(tmp_path, scenario)
+
+
+def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch):
+    """The node goes on applying entries while the copy comes."""
+    fetch, install = Taking.fetch, Taking.install
+    is_here, go_on, installed = threading.Event(), threading.Event(), []
+    database = tmp_path / "n2" / "db.sqlite3"
+
+    def slow_fetch(self):
+        fetched = fetch(self)
+        is_here.set()
+        assert go_on.wait(60)
+        return fetched
+
+    def noted_install(self, *arguments):
+        before = dump(database)
+        install(self, *arguments)
+        installed.append(dump(database) == before)
+
+    async def scenario(machines):
+        await formed(machines, "n1", "n2")
+        monkeypatch.setattr(Taking, "fetch", slow_fetch)
+        monkeypatch.setattr(Taking, "install", noted_install)
+        before = machines.nodes["n2"].groups[GROUP]
+        before.take_copy()
+        await until(is_here.is_set)
+        for _ in range(3):
+            await change(machines, "n2", Barrier())
+        go_on.set()
+        await until(lambda: machines.nodes["n2"].groups[GROUP] is not before)
+        await until(lambda: status(machines, "n2")["ready"])
+
+    on_machines(tmp_path, scenario)
+    assert installed == [True]
+    assert not list(tmp_path.glob("n2/**/copy.taken*"))
 
 
 def test_a_join_that_was_interrupted_goes_on(

@@ -25,12 +25,15 @@ from raftcore.codec import decode_snapshot_meta
 from raftcore.errors import Malformed
 from raftcore.starting import align
 from raftcore.storage.wal import WriteAheadLog
-from raftdjango.applier import open_database
+from raftdjango.applier import Applier, EnvironmentFault, open_database
+from raftdjango.applier.database import remove_database
+from raftdjango.node.consensus.applier_runner import log_entries
 from raftdjango.node.copies.doubt import database_replaced
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.database import forget_shown
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.forming.decisions import NO_MEMBER, forming_digest, removed, sorted_nodes
+from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX
 from raftdjango.node.peers.calls import Caller, CallRefused, Peer
 from raftdjango.node.peers.peer_pb2 import Batch, CopyPart
 from raftdjango.node.peers.signing import PeerIdentity, SignatureRefused, Signer
@@ -158,15 +161,17 @@ class Taking:
             and refusal.applied_index >= self._index_min
         )
 
-    def install(self) -> None:
+    def install(self, shown: int = 0) -> None:
         """Put the copy that is here in the place of the database; neither may be in use by this process.
 
-        Harmless when called again, also after a failure.
+        `shown`: the last entry that this node has applied.  Harmless when called again, also after a failure.
         """
         if not self._path.exists():
             return
         with closing(WriteAheadLog.open(self._group_dir / "log")) as log:
             align(log, self._meta)
+            if self._meta is not None and self._meta.index < shown:
+                self._bring_forward(log, min(shown, log.last_index))
         forget_shown(self._group_dir)
         source = sqlite3.connect(f"{self._path.as_uri()}?immutable=1", uri=True)
         with closing(source), closing(open_database(self._database)) as target:
@@ -174,7 +179,22 @@ class Taking:
             target.execute("PRAGMA synchronous = FULL")
             source.backup(target)
         database_replaced(self._group_dir)
-        self._path.unlink()
+        remove_database(self._path)
+
+    def _bring_forward(self, log: WriteAheadLog, last: int) -> None:
+        """Apply to the copy what this node has applied while it came, so that workers do not go back in time."""
+        with closing(open_database(self._path)) as copy:
+            try:
+                applier = Applier(copy)
+                applier.prepare()
+                while log.first_index <= (index := applier.state.applied_index + 1) <= last:
+                    applier.apply_batch(
+                        log_entries(log.entries(index, last, APPLY_BATCH_BYTES_MAX))
+                    )
+            except EnvironmentFault as fault:
+                logger.warning("The copy is older than %s was: %s", self._database, fault)
+            # Unlike closing, this fails if the file does not get all that is in SQLite's write-ahead log.
+            copy.execute("PRAGMA journal_mode = DELETE")
 
     def _fetch(self, peer: Peer) -> SnapshotMeta | None:
         """Bring a peer's copy to the path, durable or not; None: told to stop."""
@@ -232,7 +252,7 @@ class Taking:
 
     def _wait_for_room(self, size: int) -> bool:
         """Until a copy of this size fits, and once more on its way into the database; False: told to stop."""
-        self._path.unlink(missing_ok=True)
+        remove_database(self._path)
         folders = self._group_dir, self._database.resolve().parent
         told = False
         while why := shortage(folders, 2 * size, 1):

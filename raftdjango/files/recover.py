@@ -25,7 +25,7 @@ from raftdjango.applier import AppliedState, Applier, EnvironmentFault, open_dat
 from raftdjango.applier.tables import MEMBER, STATE
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.node.consensus.applier_runner import log_entries
+from raftdjango.node.consensus.applier_runner import apply_log
 from raftdjango.node.copies.given import GivenFiles
 from raftdjango.node.data_dir import (
     DataDirLock,
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
 
-READ_BYTES = 4 * 1024 * 1024
 """Of the log, applied at once."""
 ANSWER_S = 2.0
 LOCK_S = 10.0
@@ -207,9 +206,7 @@ def _apply_rest(group_dir: Path, database: Path) -> None:
         applier = Applier(live)
         applier.prepare()
         applier.find_file = GivenFiles(group_dir / "given", database).find
-        while (index := applier.state.applied_index + 1) <= log.last_index:
-            entries = log.entries(index, log.last_index, READ_BYTES)
-            applier.apply_batch(log_entries(entries))
+        apply_log(applier, log, log.last_index)
 
 
 def _begin_anew(settings: Settings, group: str, database: Path) -> Path | None:

@@ -31,7 +31,7 @@ from raftdjango.node.peers.peer_pb2 import CopyPart, Join
 from raftdjango.node.versions import versions
 from raftdjango.writeset import MEMBERS_LEVEL, Barrier, ChangeMember, HandOver, MemberRole
 from tests.api.machines import GROUP, Machines, free_urls, on_machines, until
-from tests.cluster.harness import dump
+from tests.cluster.harness import applied_index, dump
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -169,8 +169,9 @@ def test_the_first_machine_takes_a_copy_from_members_that_its_settings_lack(tmp_
     on_machines(tmp_path, scenario)
 
 
-def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch):
-    """The node goes on applying entries while the copy comes."""
+@pytest.mark.parametrize("unapplied", [0, 1])
+def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, unapplied):
+    """The node goes on applying entries while the copy comes.  Those behind may never be committed."""
     fetch, install = Taking.fetch, Taking.install
     is_here, go_on, installed = threading.Event(), threading.Event(), []
     database = tmp_path / "n2" / "db.sqlite3"
@@ -181,10 +182,10 @@ def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch):
         assert go_on.wait(60)
         return fetched
 
-    def noted_install(self, *arguments):
-        before = dump(database)
-        install(self, *arguments)
-        installed.append(dump(database) == before)
+    def noted_install(self, shown):
+        before, index = dump(database), applied_index(database)
+        install(self, shown - unapplied)
+        installed.append((index - applied_index(database), dump(database) == before))
 
     async def scenario(machines):
         await formed(machines, "n1", "n2")
@@ -200,7 +201,7 @@ def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch):
         await until(lambda: status(machines, "n2")["ready"])
 
     on_machines(tmp_path, scenario)
-    assert installed == [True]
+    assert installed == [(unapplied, not unapplied)]
     assert not list(tmp_path.glob("n2/**/copy.taken*"))
 
 

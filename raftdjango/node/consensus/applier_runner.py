@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
+    from raftcore.storage.protocol import LogStore
     from raftcore.types import Entry
     from raftdjango.applier import Applied, Applier
     from raftdjango.node.database import MemberRow
@@ -316,6 +317,12 @@ class ApplierRunner:
             given_keys,
             hand_over_to,
         )
+
+
+def apply_log(applier: Applier, log: LogStore, last: int) -> None:
+    """Apply the log's entries up to `last` to a database that no running group uses."""
+    while (index := applier.state.applied_index + 1) <= last:
+        applier.apply_batch(log_entries(log.entries(index, last, APPLY_BATCH_BYTES_MAX)))
 
 
 def log_entries(entries: Iterable[Entry]) -> list[LogEntry]:

@@ -27,13 +27,12 @@ from raftcore.starting import align
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.applier.database import remove_database
-from raftdjango.node.consensus.applier_runner import log_entries
+from raftdjango.node.consensus.applier_runner import apply_log
 from raftdjango.node.copies.doubt import database_replaced
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.database import forget_shown
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.forming.decisions import NO_MEMBER, forming_digest, removed, sorted_nodes
-from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX
 from raftdjango.node.peers.calls import Caller, CallRefused, Peer
 from raftdjango.node.peers.peer_pb2 import Batch, CopyPart
 from raftdjango.node.peers.signing import PeerIdentity, SignatureRefused, Signer
@@ -170,7 +169,8 @@ class Taking:
             return
         with closing(WriteAheadLog.open(self._group_dir / "log")) as log:
             align(log, self._meta)
-            if self._meta is not None and self._meta.index < shown:
+            # No further than `shown`: later entries may never be committed.
+            if self._meta is not None and log.first_index - 1 <= self._meta.index < shown:
                 self._bring_forward(log, min(shown, log.last_index))
         forget_shown(self._group_dir)
         source = sqlite3.connect(f"{self._path.as_uri()}?immutable=1", uri=True)
@@ -187,10 +187,7 @@ class Taking:
             try:
                 applier = Applier(copy)
                 applier.prepare()
-                while log.first_index <= (index := applier.state.applied_index + 1) <= last:
-                    applier.apply_batch(
-                        log_entries(log.entries(index, last, APPLY_BATCH_BYTES_MAX))
-                    )
+                apply_log(applier, log, last)
             except EnvironmentFault as fault:
                 logger.warning("The copy is older than %s was: %s", self._database, fault)
             # Unlike closing, this fails if the file does not get all that is in SQLite's write-ahead log.

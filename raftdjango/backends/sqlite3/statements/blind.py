@@ -312,9 +312,8 @@ def _keys(quoted: Quoted, parameters: Sequence[Any]) -> tuple[Row, ...] | None:
         return None  # `= NULL` is true for no row; the applier would have to know.
     texts = [key.lower().rstrip() for key in keys if type(key) is str]
     if len(set(texts)) < len(texts):
-        return (
-            None  # By the column's collation they may name one row, which would be counted twice.
-        )
+        # By the column's collation they may name one row, which would be counted twice.
+        return None
     return tuple((key,) for key in keys)
 
 

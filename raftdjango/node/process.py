@@ -178,9 +178,7 @@ class RaftNode:
 
     def _on_behind(self, name: str, index_min: int | None) -> None:
         if name not in self._catching_up and not self._stop.is_set():
-            task = asyncio.ensure_future(self._catch_up(name, index_min))
-            self._catching_up[name] = task
-            task.add_done_callback(lambda _: self._catching_up.pop(name))
+            self._catching_up[name] = asyncio.ensure_future(self._catch_up(name, index_min))
 
     async def _catch_up(self, name: str, index_min: int | None) -> None:
         """Open a running group anew, behind entries that the others have no more by a copy.
@@ -210,6 +208,10 @@ class RaftNode:
                 await before.wait_for_room(self._stop)
         except Exception as error:
             self._fail(f"Group {name} could not be opened anew: {error}")
+        finally:
+            del self._catching_up[name]
+        if taking is not None and taking.is_too_old:
+            self.groups[name].comparing.resync()
 
     async def _open_anew(self, before: Group, taking: Taking | None) -> bool:
         """Put a new group in the place of one that was given up; False: the disk is full."""

@@ -23,13 +23,14 @@ from raftcore.types import Role
 from raftdjango.node import process
 from raftdjango.node.consensus.loop import monotonic_ms
 from raftdjango.node.copies import taking
+from raftdjango.node.copies.given import keep
 from raftdjango.node.copies.taking import Taking
 from raftdjango.node.data_dir import why_it_ended
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.group import Group
 from raftdjango.node.peers.peer_pb2 import CopyPart, Join
 from raftdjango.node.versions import versions
-from raftdjango.writeset import MEMBERS_LEVEL, Barrier, ChangeMember, HandOver, MemberRole
+from raftdjango.writeset import MEMBERS_LEVEL, Barrier, ChangeMember, HandOver, MemberRole, Restore
 from tests.api.machines import GROUP, Machines, free_urls, on_machines, until
 from tests.cluster.harness import applied_index, dump
 
@@ -203,6 +204,45 @@ def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, u
     on_machines(tmp_path, scenario)
     assert installed == [(unapplied, not unapplied)]
     assert not list(tmp_path.glob("n2/**/copy.taken*"))
+
+
+def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path, monkeypatch):
+    """The restore's file is gone once the node has applied it, so the copy cannot catch up."""
+    fetch, install = Taking.fetch, Taking.install
+    is_here, go_on, steps = threading.Event(), threading.Event(), []
+    database, digest = tmp_path / "n2" / "db.sqlite3", b"d" * 32
+
+    def slow_fetch(self):
+        fetched = fetch(self)
+        is_here.set()
+        assert go_on.wait(60)
+        return fetched
+
+    def noted_install(self, shown):
+        install(self, shown)
+        steps.append(applied_index(database) - shown)
+
+    async def scenario(machines):
+        await formed(machines, "n1", "n2")
+        monkeypatch.setattr(Taking, "fetch", slow_fetch)
+        monkeypatch.setattr(Taking, "install", noted_install)
+        with closing(sqlite3.connect(database, isolation_level=None)) as shell:
+            machines.nodes["n2"].groups[GROUP].comparing.resync()
+            await until(is_here.is_set)
+            for name in ("n1", "n2"):
+                folder = machines.nodes[name].groups[GROUP].copies.given._folder
+                folder.mkdir()
+                with closing(sqlite3.connect(folder / "new")) as new:
+                    new.execute("CREATE TABLE restored (id INTEGER PRIMARY KEY)")
+                keep(folder / "new", digest, until_ms=2**62)
+            await change(machines, "n2", Restore(digest))
+            go_on.set()
+            await until(lambda: status(machines, "n2")["ready"])
+            assert shell.execute("SELECT count(*) FROM restored").fetchall() == [(0,)]
+
+    on_machines(tmp_path, scenario)
+    assert len(steps) == 2
+    assert min(steps) >= 0
 
 
 def test_a_join_that_was_interrupted_goes_on(

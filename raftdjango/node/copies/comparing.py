@@ -126,7 +126,7 @@ class Comparing:
             return CopyPart(refusal="it is in no cluster yet")
         if not self._others():
             return CopyPart(refusal="there is no other member to take a copy from")
-        self._tell(self._resync)
+        self._tell(self.resync)
         return CopyPart()
 
     def _tell(self, call: Callable[..., None], *arguments: object) -> None:
@@ -294,7 +294,8 @@ class Comparing:
             self._take()
         group.leave_service(self.differs)
 
-    def _resync(self) -> None:
+    def resync(self) -> None:
+        """Take another member's copy, and be not ready until it is here."""
         self.differs = "it takes a copy of another node's database"
         self._take()
 

@@ -102,6 +102,8 @@ class Taking:
         )
         self._meta: SnapshotMeta | None = None
         """Of the copy that is here."""
+        self.is_too_old = False
+        """Whether `install` has dropped the copy, since workers would have gone back in time."""
         self._stop = threading.Event()
 
     def stop(self) -> None:
@@ -170,8 +172,14 @@ class Taking:
         with closing(WriteAheadLog.open(self._group_dir / "log")) as log:
             align(log, self._meta)
             # No further than `shown`: later entries may never be committed.
-            if self._meta is not None and log.first_index - 1 <= self._meta.index < shown:
-                self._bring_forward(log, min(shown, log.last_index))
+            last = min(shown, log.last_index)
+            if self._meta is not None and self._meta.index < last:
+                self.is_too_old = not (
+                    log.first_index <= self._meta.index + 1 and self._bring_forward(log, last)
+                )
+        if self.is_too_old:
+            remove_database(self._path)
+            return
         forget_shown(self._group_dir)
         source = sqlite3.connect(f"{self._path.as_uri()}?immutable=1", uri=True)
         with closing(source), closing(open_database(self._database)) as target:
@@ -181,17 +189,19 @@ class Taking:
         database_replaced(self._group_dir)
         remove_database(self._path)
 
-    def _bring_forward(self, log: WriteAheadLog, last: int) -> None:
-        """Apply to the copy what this node has applied while it came, so that workers do not go back in time."""
+    def _bring_forward(self, log: WriteAheadLog, last: int) -> bool:
+        """Apply to the copy what this node has applied while it came; False if that fails, as a restore does."""
         with closing(open_database(self._path)) as copy:
             try:
                 applier = Applier(copy)
                 applier.prepare()
                 apply_log(applier, log, last)
             except EnvironmentFault as fault:
-                logger.warning("The copy is older than %s was: %s", self._database, fault)
+                logger.warning("The copy cannot catch up with %s: %s", self._database, fault)
+                return False
             # Unlike closing, this fails if the file does not get all that is in SQLite's write-ahead log.
             copy.execute("PRAGMA journal_mode = DELETE")
+        return True
 
     def _fetch(self, peer: Peer) -> SnapshotMeta | None:
         """Bring a peer's copy to the path, durable or not; None: told to stop."""

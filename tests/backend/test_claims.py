@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from django.db import DatabaseError, IntegrityError, connection, transaction
@@ -174,9 +175,21 @@ class TestClaims(TransactionTestCase):
             with transaction.atomic():
                 return Account.objects.update_or_create(name=f"{name}!", defaults={"balance": 7})[1]
 
-        for work in (get_or_create, update_or_create):
+        def by_key(name: str) -> bool:
+            key = 1000 + int(name.removeprefix("new"))
+            with transaction.atomic():
+                return Account.objects.get_or_create(pk=key, defaults={"name": uuid4().hex})[1]
+
+        for work in (get_or_create, update_or_create, by_key):
             made = self.together(work)
             assert [sum(each) for each in zip(*made, strict=True)] == [1] * ROUNDS, work
+
+    def test_only_a_key_that_the_code_gives_is_claimed(self) -> None:
+        ada = Account.objects.get(name="ada")
+        for key, claims in ((None, 0), (1000, 1)):
+            with transaction.atomic():
+                Booking.objects.get_or_create(pk=key, account=ada)
+                assert len(consensus().claims) == claims
 
     def test_all_but_one_catch_the_error_of_a_value_that_is_taken(self) -> None:
         self.race_in_savepoints(executed=False)

@@ -264,7 +264,7 @@ class Statements:
     def _until_done(self, statement: Statement, *, may_catch_up: bool) -> None:
         """Execute it to its end, on rows that no other block works on, however often that takes."""
         transaction, block = self.transaction, self.transaction.block
-        block.inserting = is_insert(statement.sql)
+        block.inserting, given = is_insert(statement.sql), statement.params
         while True:
             transaction.take_back()
             if statement.kind is Kind.READ and self._is_contended(statement.sql):
@@ -276,7 +276,10 @@ class Statements:
                         transaction.start_writing()
                         before = transaction.capture.length()
                         self._perform(statement)
-                        claims = of_changes(transaction.capture, before, new=block.inserting)
+                        leased = statement.params is not given  # Keys were written into them.
+                        claims = of_changes(
+                            transaction.capture, before, new=block.inserting, leased=leased
+                        )
                     else:
                         self._perform(statement)
             except GaveWay:

@@ -131,14 +131,15 @@ class Waiting:
         given = storage_row(statement.params)
         rows = _checked_rows(rules, [given[at::width] for at in order])
         taken = self._unique_values(rules, rows)
-        statements = self._replication.statements
-        is_claimed = taken and statements.may_be_caught(statement)
-        if is_claimed and statements.claim(of_unique_values(rules.spec, rows[0])) is None:
-            raise _Unsure
+        statements, leased = self._replication.statements, rules.spec.rowid_key is not None
+        if taken and statements.may_be_caught(statement):
+            claims = of_unique_values(rules.spec, rows[0], leased=leased)
+            if statements.claim(claims) is None:
+                raise _Unsure
         block.waiting_values |= taken
         block.waiting.extend([Insert(table, row) for row in rows])
         last: int | None = None
-        if rules.spec.rowid_key is not None:
+        if leased:
             (value,) = table.key_of(rows[-1])
             assert isinstance(value, int)
             last = block.waiting_keys[table.name] = value

@@ -97,10 +97,11 @@ def by_key(table: str, keys: Iterable[Row]) -> Iterator[Claim]:
     return (Claim(table, (), key) for key in keys)
 
 
-def of_changes(capture: Capture, after: int, *, new: bool) -> Sequence[Claim]:
+def of_changes(capture: Capture, after: int, *, new: bool, leased: bool) -> Sequence[Claim]:
     """Claims of what the journal holds behind a place; empty if that is too much.
 
     `new`: of the unique values that were written; else of the rows that were changed or deleted.
+    `leased`: see `of_unique_values`.
     """
     if capture.length() - after > 2 * ROWS_MAX:
         return ()
@@ -111,7 +112,7 @@ def of_changes(capture: Capture, after: int, *, new: bool) -> Sequence[Claim]:
         spec = capture.specs[number]
         row = values[: len(spec.table.columns)]
         if new and op in {INSERTED, NEW}:
-            claims.extend(of_unique_values(spec, row))
+            claims.extend(of_unique_values(spec, row, leased=leased))
         elif not new and op in {OLD, DELETED}:
             claims.append(Claim(spec.name, (), spec.table.key_of(row)))
     return claims
@@ -132,9 +133,9 @@ def of_write_set(write_set: WriteSet) -> Sequence[Claim]:
     return claims if len(claims) <= ROWS_MAX else ()
 
 
-def of_unique_values(spec: TableSpec, row: Row) -> Iterator[Claim]:
-    """Claims of the values that no other row may have."""
-    if spec.rowid_key is None:  # Else keys are leased, and no two blocks have the same.
+def of_unique_values(spec: TableSpec, row: Row, *, leased: bool) -> Iterator[Claim]:
+    """Claims of the values that no other row may have; not of a `leased` key, which no other block has."""
+    if not leased:
         yield Claim(spec.name, (), spec.table.key_of(row))
     for places in spec.unique:
         values = tuple(row[place] for place in places)

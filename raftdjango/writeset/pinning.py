@@ -259,24 +259,24 @@ def unpinnable(sql: str, *, in_time_zone: bool = False) -> str | None:
     Judged by the text alone, on the safe side: a column that has the name of a table of SQLite's
     that describes one node is refused in vain, nothing is let through by a quoted name.
     """
-    functions = set()
-    local_time = None
-    for (kind, value, _), (_, following, _) in pairwise([*tokens(sql), Token("mark", "", 0)]):
+    in_time_function = [False]  # For each open parenthesis.
+    for before, (kind, value, _) in pairwise([Token("mark", "", 0), *tokens(sql)]):
         name = value.lower()
         if kind == "text":
-            if name.strip() in _LOCAL_TIME:
-                local_time = value
-            continue
-        if kind == "mark":
-            continue
-        if following == "(":
-            functions.add(name)
-            if name in FORBIDDEN_FUNCTIONS:
-                return f"{name}() {FORBIDDEN_FUNCTIONS[name]}"
-        if name.startswith("pragma_"):
-            return f"{name} describes one node's database"
-        if name in _FORBIDDEN_TABLES:
-            return f"{name} {_FORBIDDEN_TABLES[name]}"
-    if not in_time_zone and local_time is not None and functions.intersection(_TIME_ARGUMENTS):
-        return f"the modifier '{local_time}' depends on the time zone of the machine"
+            if in_time_function[-1] and not in_time_zone and name.strip() in _LOCAL_TIME:
+                return f"the modifier '{value}' depends on the time zone of the machine"
+        elif kind != "mark":
+            if name.startswith("pragma_"):
+                return f"{name} describes one node's database"
+            if name in _FORBIDDEN_TABLES:
+                return f"{name} {_FORBIDDEN_TABLES[name]}"
+        elif value == "(":
+            function = "" if before.kind == "text" else before.text.lower()
+            if function in FORBIDDEN_FUNCTIONS:
+                return f"{function}() {FORBIDDEN_FUNCTIONS[function]}"
+            # To Django's functions 'UTC' is the name of a zone.
+            is_within = in_time_function[-1] and not function.startswith("django_")
+            in_time_function.append(is_within or function in _TIME_ARGUMENTS)
+        elif value == ")" and len(in_time_function) > 1:
+            in_time_function.pop()
     return None

@@ -324,6 +324,23 @@ class TestCommit(TransactionTestCase):
             Account.objects.create(pk=key, name="late")
         assert Booking.objects.get().account.name == "late"
 
+    def test_the_drivers_error_is_the_cause(self) -> None:
+        Account.objects.create(name="ada")
+        for name, row in {
+            "UNIQUE": Account(name="ada"),
+            "NOTNULL": Account(name=None),
+            "FOREIGNKEY": Booking(account_id=far_key()),
+        }.items():
+            with pytest.raises(IntegrityError) as raised:
+                row.save()
+            assert raised.value.__cause__.sqlite_errorname == f"SQLITE_CONSTRAINT_{name}"
+
+    def test_each_object_of_a_bulk_create_is_prepared_once(self) -> None:
+        field = Account._meta.get_field("balance")
+        with mock.patch.object(field, "pre_save", side_effect=range(9)):
+            Account.objects.bulk_create([Account(name=name) for name in "abcde"], batch_size=2)
+        assert [each.balance for each in Account.objects.order_by("name")] == [0, 1, 2, 3, 4]
+
     def test_an_oversized_bulk_create_is_refused_before_any_row_is_inserted(self) -> None:
         account = Account.objects.create(name="ada")
 

@@ -147,6 +147,12 @@ class TestUpgrade(TransactionTestCase):
             Account.objects.create(name="carl")
         assert "carl" in names()
 
+    def test_no_other_transaction_is_blamed_for_chance(self) -> None:
+        with pytest.raises(TransactionConflict, match="each time it runs"), transaction.atomic():
+            Account.objects.create(name="carl")
+            raw("SELECT random() FROM backend_account")
+            elsewhere(connection.replication.transaction._give_way)
+
     def test_a_block_that_did_too_much_to_be_taken_up_again_loses_nothing_in_silence(self) -> None:
         """Its writes are gone with its transaction, also where no other block has committed."""
         local = connection.replication.transaction

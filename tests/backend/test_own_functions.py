@@ -10,7 +10,7 @@ from django.test import TransactionTestCase
 
 from raftdjango.exceptions import NotReplicable
 from tests.backend.helpers import elsewhere, raw
-from tests.backend.models import Account
+from tests.backend.models import Account, Tag
 
 
 class TestOwnFunctions(TransactionTestCase):
@@ -40,6 +40,31 @@ class TestOwnFunctions(TransactionTestCase):
         }.items():
             with pytest.raises(NotReplicable, match=f"{what}.* is the project's own"):
                 raw(sql)
+
+    def test_an_iterator_has_them(self) -> None:
+        by_name = Account.objects.order_by(Collate("name", "backwards"))
+        assert [account.name for account in by_name.iterator()] == ["bob", "ann"]
+
+    def test_an_iterator_has_the_connections_like(self) -> None:
+        def found() -> list[Account]:
+            raw("PRAGMA case_sensitive_like = ON")
+            return list(Account.objects.filter(name__startswith="A").iterator())
+
+        assert elsewhere(found) == []
+
+    def test_a_table_that_needs_a_function_which_was_replaced_is_not_written(self) -> None:
+        raw("CREATE INDEX lowered ON backend_account (lower(name))")
+        self.addCleanup(raw, "DROP INDEX lowered")
+
+        def write() -> None:
+            connection.ensure_connection()
+            connection.connection.create_function("lower", 1, str.lower, deterministic=True)
+            Tag.objects.create(slug="fine")
+            with pytest.raises(NotReplicable, match=r'in "lowered" the function lower\(\)'):
+                Account.objects.create(name="É")
+
+        elsewhere(write)
+        assert Account.objects.count() == 2
 
     def test_djangos_own_are_everywhere(self) -> None:
         raw(

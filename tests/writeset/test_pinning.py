@@ -146,6 +146,7 @@ def test_the_time_zone_of_the_machine_is_refused_in_a_statement(connection):
         ("INSERT INTO t SELECT pgno FROM dbstat", "dbstat"),
         ("UPDATE t SET v = datetime('now', 'localtime')", "'localtime'"),
         ("UPDATE t SET v = time(v, ' UTC')", "' UTC'"),
+        ("UPDATE t SET v = time(ifnull(v, 0), lower(('UTC')))", "'UTC'"),
     ],
 )
 def test_what_cannot_be_pinned_is_named(sql, reason):
@@ -160,6 +161,8 @@ def test_what_cannot_be_pinned_is_named(sql, reason):
         "INSERT INTO new__t SELECT id, random(), datetime('now') FROM t -- changes()",
         "/* total_changes() */ UPDATE t SET v = hex(randomblob(16))",
         "CREATE TABLE zone (name DEFAULT 'utc')",
+        "CREATE TABLE t (at DEFAULT (strftime('%Y', 'NOW')), zone DEFAULT 'UTC')",
+        "UPDATE t SET v = date(django_datetime_cast_date(datetime('now'), 'UTC', 'UTC'))",
         "UPDATE t SET v = 'unfinished",
         "",
     ],

@@ -114,7 +114,7 @@ class ReplicatedDatabaseWrapperMixin:
         self.close_if_health_check_failed()  # type: ignore[attr-defined]
         self.ensure_connection()  # type: ignore[attr-defined]
         with self.wrap_database_errors:  # type: ignore[attr-defined]
-            if not self.autocommit:  # type: ignore[attr-defined]
+            if not self.autocommit or self.connection.is_customised:  # type: ignore[attr-defined]
                 cursor: Any = self.replicated_cursor(SpillingCursor)
             else:
                 self.replication.freshness.before_statement()

@@ -2,7 +2,8 @@
 
 Outside blocks each running iteration has a read-only connection of its own, since an unfinished
 SELECT holds its connection's snapshot fast.  Inside a block the rows must come from the block's own
-transaction; there they are buffered, in a temporary file when they are many.
+transaction; there they are buffered, in a temporary file when they are many.  So they are on a
+connection to which the project has added functions or collations, which another connection would lack.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ class ComparingCursor(ReplicatedCursor):
 
 
 class SpillingCursor(ReplicatedCursor):
-    """Inside a block: buffers many rows in a temporary file."""
+    """On the wrapper's own connection: buffers many rows in a temporary file."""
 
     _result: Result | None = None
     _spilled: Iterator[tuple[Any, ...]] | None = None

@@ -38,7 +38,7 @@ class Bulk:
             objs, self._objs = self._objs, ()
             replication, table = compiler.connection.replication, compiler.query.get_meta().db_table
             made, size, most = [], 0, replication.client.transaction_bytes_max
-            for start in range(0, len(objs), len(batch)):
+            for start in range(0, len(objs) - 1, len(batch)):  # Not a last batch of one.
                 compiler.query.objs = objs[start : start + len(batch)]
                 made.append((objs[start], compiler.as_sql()))
                 size += compiler.bytes_to_commit()

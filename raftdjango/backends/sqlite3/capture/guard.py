@@ -94,6 +94,8 @@ class Guard:
         """The triggers and virtual tables that there are, as of the last write."""
         self.may_lack_foreign_keys = True
         """Whether foreign keys may have been switched off since this was set to False."""
+        self.has_like_pragma = False
+        """Whether the project has said if LIKE tells capitals from small letters."""
         self.observer: Callable[..., None] | None = None
         """Is told of everything that SQLite asks, while it is set."""
 
@@ -252,6 +254,7 @@ class Guard:
         if pragmas.passes(name, argument):
             # From the driver's cache, too: executing this pragma has it compiled anew the next time.
             self.may_lack_foreign_keys |= name == "foreign_keys" and argument is not None
+            self.has_like_pragma |= name == "case_sensitive_like"
             return sqlite3.SQLITE_OK
         if pragmas.is_passed_over(name):
             return sqlite3.SQLITE_IGNORE

@@ -228,6 +228,7 @@ class Capture:
         spec = self._spec_cache.get(name)
         if spec is None:
             with self.connection.lock:  # All of it from inside the transaction, or from outside.
+                self.connection.refuse_own_functions(name)
                 spec = self._spec_cache[name] = read_spec(self.connection, name)
         return spec
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -40,6 +41,12 @@ MIGRATION_LOCK_LOST = (
     "This migrate was paused or cut off for too long, and another migrate has taken its lock. The present "
     "transaction wrote nothing."
 )
+_CONSTRAINTS = {
+    "UNIQUE": "_UNIQUE",
+    "NOT NULL": "_NOTNULL",
+    "CHECK": "_CHECK",
+    "FOREIGN KEY": "_FOREIGNKEY",
+}
 
 
 @immutable
@@ -193,11 +200,11 @@ def raise_verdict(outcome: Outcome, *, nothing_between: bool = False) -> None:
             _conflict_message(verdict), table=verdict.table, key=verdict.key, log_index=seen_at
         )
     if kind is VerdictKind.INTEGRITY_ERROR:
-        raise IntegrityError(verdict.message)
+        raise IntegrityError(verdict.message) from _drivers_error(verdict.message)
     if kind is VerdictKind.CONSTRAINT_CONFLICT:
         if nothing_between:
             # A deferred constraint, broken by this transaction alone: no other came in between.
-            raise IntegrityError(verdict.message)
+            raise IntegrityError(verdict.message) from _drivers_error(verdict.message)
         raise ConstraintConflict(
             verdict.message, table=verdict.table, key=verdict.key, log_index=seen_at
         )
@@ -206,6 +213,15 @@ def raise_verdict(outcome: Outcome, *, nothing_between: bool = False) -> None:
             "The cluster took the write only after its deadline. Nothing was written."
         )
     raise OperationalError(with_remedy(verdict.message))
+
+
+def _drivers_error(message: str) -> sqlite3.IntegrityError:
+    """The `__cause__` that Django promises.  Its text does not tell a primary key from other unique values."""
+    error = sqlite3.IntegrityError(message)
+    kind = _CONSTRAINTS.get(message.partition(" constraint failed")[0], "")
+    error.sqlite_errorname = f"SQLITE_CONSTRAINT{kind}"
+    error.sqlite_errorcode = getattr(sqlite3, error.sqlite_errorname)
+    return error
 
 
 def _conflict_message(verdict: Verdict) -> str:

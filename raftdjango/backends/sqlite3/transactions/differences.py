@@ -25,6 +25,10 @@ if TYPE_CHECKING:
     from raftdjango.writeset import Row, Table
 
 _STORED = frozenset({int, float, str, bytes})
+BY_CHANCE = (
+    "This transaction had to be replayed, and one of its statements gives another result each time it runs. "
+    "Nothing was written; run it again."
+)
 
 
 def row_changed(step: Protection, digests: Sequence[bytes]) -> TransactionConflict:
@@ -48,10 +52,7 @@ def answer_changed(
     if transaction.block.applied_index == seen_at:
         if step.kind is Kind.PRAGMA:
             return None
-        return TransactionConflict(
-            "Other transactions came first, and a statement of this one gives another result each time it runs. "
-            "Nothing was written; run it again."
-        )
+        return TransactionConflict(BY_CHANCE)
     if step.answer.error:
         return TransactionConflict(
             "A constraint failed because this transaction had read old data. Nothing was written; run it again."
@@ -77,6 +78,8 @@ def _read_changed(
         by_others = any(changes.last(table) > seen_at for table in read)
         if not by_others and not _has_written(transaction, read):
             return None
+        if changes.last(ANY_TABLE) <= seen_at:
+            return TransactionConflict(BY_CHANCE)
     if (contended := transaction.write_lock.contended) is not None:
         contended.note(step.sql)
     table = ""

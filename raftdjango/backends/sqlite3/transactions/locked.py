@@ -38,6 +38,10 @@ _ONLY_HERE = (
     "is the project's own, and raftnodes do not have it. Use it in queries, and store what it gives "
     "in a column"
 )
+_DECLARATIONS_SQL = (
+    "SELECT name, sql FROM main.sqlite_master"
+    " WHERE tbl_name = ? COLLATE NOCASE AND type IN ('table', 'index') AND sql NOT NULL"
+)
 
 
 class LockedConnection(sqlite3.Connection):
@@ -190,9 +194,23 @@ class LockedConnection(sqlite3.Connection):
                     return f"the function {token.text}() {_ONLY_HERE}"
         return None
 
+    def refuse_own_functions(self, table: str) -> None:
+        """Refuse a table that uses a function which the project has replaced: appliers use SQLite's."""
+        if self._of_project:
+            for name, sql in self.rows(_DECLARATIONS_SQL, (table,)):
+                if reason := self.only_here(sql):
+                    _refuse(f'in "{name}" {reason}')
+
     def overrides(self, names: frozenset[str]) -> bool:
         """Whether a function or collation of these names may be another one than SQLite's."""
         return self._extensible or not names.isdisjoint(self.made_by_user)
+
+    @property
+    def is_customised(self) -> bool:
+        """Whether a query may give something else here than on a new connection."""
+        has_like_pragma = self._guard is not None and self._guard.has_like_pragma
+        has_factory = self._row_factory is not None or self._text_factory is not str
+        return bool(self._of_project) or self._extensible or has_like_pragma or has_factory
 
     def enable_load_extension(self, *args: Any) -> None:
         """As the driver's, where it has that; noted."""

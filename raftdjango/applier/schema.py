@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.tables import quote
 from raftdjango.writeset import Table
+from raftdjango.writeset.chosen_keys import has_autoincrement
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -168,8 +169,7 @@ class Schema:
         positions = tuple(position for _, position in sorted(key))
         integer_key = list(types.values()) == ["INTEGER"] and not _is_without_rowid(sql)
         table = Table(exact, tuple(columns), positions)
-        autoincrement = "AUTOINCREMENT" in sql.upper()
-        return TableSchema(table, tuple(generated), defaults, integer_key, autoincrement)
+        return TableSchema(table, tuple(generated), defaults, integer_key, has_autoincrement(sql))
 
     def _read_foreign_keys(self) -> None:
         raw: dict[tuple[str, int], list[tuple[object, ...]]] = defaultdict(list)

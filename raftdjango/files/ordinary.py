@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.tables import KEY, TABLES, has_table, has_tables, quote
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
+from raftdjango.writeset.chosen_keys import has_autoincrement
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,10 +43,12 @@ def _raise_sequences(connection: sqlite3.Connection) -> None:
     """No key that was set aside is given again: code may know it, or a page show it."""
     if not has_table(connection, "sqlite_sequence"):
         return
-    for name, following in connection.execute(
-        f"SELECT table_name, next_key FROM main.{KEY} JOIN main.sqlite_master"
-        " ON type = 'table' AND name = table_name AND sql LIKE '%AUTOINCREMENT%'"
+    for name, following, sql in connection.execute(
+        f"SELECT table_name, next_key, sql FROM main.{KEY} JOIN main.sqlite_master"
+        " ON type = 'table' AND name = table_name"
     ).fetchall():
+        if not has_autoincrement(sql):
+            continue
         changed = connection.execute(
             "UPDATE main.sqlite_sequence SET seq = max(CAST(seq AS INTEGER), ?) WHERE name = ?",
             (following - 1, name),

@@ -251,6 +251,20 @@ def test_rows_without_keys_come_behind_all_others(replica: Make, table: Table) -
     assert lease(node, table.name) == 23
 
 
+@pytest.mark.parametrize(
+    "word", [", autoincrement_step", " DEFAULT 'AUTOINCREMENT'", " /* AUTOINCREMENT */"]
+)
+def test_a_restart_changes_no_key_where_autoincrement_is_no_keyword(
+    replica: Make, word: str
+) -> None:
+    node = replica(f"CREATE TABLE auto (id INTEGER PRIMARY KEY, v{word})")
+    assert create(node, A, "a", "b") == [1, 2]
+    node.apply(BlindDelete(A, ((2,),)))
+    node.applier = Applier(node.connection)
+    node.applier.prepare()
+    assert create(node, A, "c") == [3]
+
+
 def test_a_row_that_fails_uses_up_no_key(replica: Make) -> None:
     node = replica("CREATE TABLE auto (id integer PRIMARY KEY AUTOINCREMENT, v UNIQUE)")
     assert create(node, A, "a") == [1]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset import Table
+from raftdjango.writeset.chosen_keys import has_autoincrement
 
 if TYPE_CHECKING:
     import sqlite3
@@ -99,7 +100,7 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
     unique, others = _unique(connection, name, columns)
     return TableSpec(
         table=table,
-        autoincrement="AUTOINCREMENT" in sql.upper(),
+        autoincrement=has_autoincrement(sql),
         rowid_key=columns[lone] if lone is not None and types[lone] == "INTEGER" else None,
         key_types=tuple(types[position] for position in key),
         # Unary plus hides the declared type, or the driver's converters would change the values.

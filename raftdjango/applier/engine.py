@@ -238,30 +238,41 @@ class Applier:
         write-ahead log anew just as the thread starts, and SQLite before 3.51.3 would lose pages:
         https://sqlite.org/wal.html#walresetbug
         """
-        if self._checkpoint is not None:
-            self._checkpoint.join()
+        self.finish_checkpoint()
         self._let_checkpoint(allowed=False)
         yield
         self._checkpoint = start_checkpoint(self._connection, remove)
 
-    def _apply_group(self, group: Group, *, foreign_keys: bool | None) -> list[Applied]:
+    def finish_checkpoint(self) -> None:
+        """Wait for the thread that makes one, if there is any: it has the database open."""
+        if self._checkpoint is not None:
+            self._checkpoint.join()
+
+    def _apply_group(self, group: Group, *, foreign_keys: bool | None) -> Iterator[Applied]:
+        """Apply entries in one transaction if possible; each is yielded once it is committed."""
         self._switch_foreign_keys(on=bool(foreign_keys))
         self._lock.begin()
         alone = foreign_keys is not None
         try:
-            return self._commit(group, alone=alone)
+            yield from self._commit(group, alone=alone)
         except sqlite3.DatabaseError as error:
             if not is_wrong_index(error):
                 raise
+        else:
+            return
+        if len(group) > 1:  # An earlier entry of the group may be what makes the index wrong.
+            for each in group:
+                yield from self._apply_group([each], foreign_keys=foreign_keys)
+            return
         # No verdict may depend on an index, and to stop would be the end of all nodes if all have the
-        # same.  It can be made anew from the rows, whenever that is.
+        # same.  It can be made anew from the rows.
         self._lock.begin()
         try:
             rebuild_indexes(self._connection)
         except BaseException:
             self._abandon()
             raise
-        return self._commit(group, alone=alone)
+        yield from self._commit(group, alone=alone)
 
     def _restore(self, entry: LogEntry, command: Command, body: Restore) -> list[Applied]:
         """Put a file in the place of what the database holds; see `restoring`."""
@@ -269,7 +280,7 @@ class Applier:
             self._outcomes.find(command.proposal_id) is not None
             or 0 < command.expires_at_ms < entry.time_ms
         ):
-            return self._apply_group([(entry, command)], foreign_keys=None)
+            return list(self._apply_group([(entry, command)], foreign_keys=None))
         self._file.check(self._state)
         self._schema.refresh()
         path = self.find_file(body.digest)
@@ -281,7 +292,7 @@ class Applier:
         ):
             there = Applier(new)
             there.prepare()
-            done = there._apply_group([(entry, command)], foreign_keys=None)
+            done = list(there._apply_group([(entry, command)], foreign_keys=None))
             copy_into(self._connection, new, self._waiting, self._patience_s)
         self._operations.forget_keys()
         self._schema.forget()

@@ -95,7 +95,11 @@ def resync(alias: str, *, timeout_s: float, patience_s: float) -> int:
         except cluster_status.Unreachable:
             continue  # It is being opened anew.
         if status["ready"]:
-            return int(status["applied_index"])
+            if status.get("from_copy", True):
+                return int(status["applied_index"])
+            begin_resync(
+                alias, timeout_s=timeout_s
+            )  # The raftnode was restarted, and has forgotten.
         reason = status["not_ready_reason"]
     raise CommandRefused(
         gettext(

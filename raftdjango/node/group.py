@@ -122,6 +122,8 @@ class Group:
         self.role = Role.FOLLOWER
         self.applied_index = opened.state.applied_index
         self.stopping = False
+        self.is_from_copy = False
+        """Whether it was opened anew because another member's copy had replaced the database."""
         self.applier_fault = ""
         self.folders = (opened.settings.data_dir, opened.database.resolve().parent)
         self._room_bytes = SEGMENT_BYTES + 2 * self.command_bytes_max
@@ -256,6 +258,8 @@ class Group:
 
         Harmless when called again, also after a stop that was broken off.
         """
+        if self._closed:
+            return
         self.stopping = True
         if self._ticker is not None:
             self._ticker.cancel()
@@ -275,13 +279,22 @@ class Group:
         if not self._closed:
             self._closed = True
             if disk_answers:
-                self._opened.close(in_order=self._in_order and is_applied)
+                self._opened.close(in_order=self._in_order, is_applying=not is_applied)
             else:
                 logger.error(
                     "Group %s: the disk does not answer, so the raftnode ends without closing the log. Check the "
                     "disk. Nothing that was confirmed is lost.",
                     self.name,
                 )
+
+    async def wait_for_database(self, stop: asyncio.Event) -> bool:
+        """Of a group that was given up: wait until no thread uses its database; False: told to stop before."""
+        while not await asyncio.to_thread(self.applier.join, LOOK_S):
+            if stop.is_set():
+                return False
+        await asyncio.to_thread(self._opened.applier.finish_checkpoint)
+        self._opened.connection.close()
+        return True
 
     # -- as workers see it ---------------------------------------------------------------------
 

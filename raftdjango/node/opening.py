@@ -66,15 +66,19 @@ class OpenedGroup:
         """The members as the database has them now; called in the thread that applies."""
         return read_members(self.connection)
 
-    def close(self, *, in_order: bool = False) -> None:
-        """Release files.  `in_order`: nothing is under way, and how far the database is may be noted."""
-        if in_order:
+    def close(self, *, in_order: bool = False, is_applying: bool = False) -> None:
+        """Release files.  `in_order`: nothing is under way, and how far the database is may be noted.
+
+        `is_applying`: a thread still uses the connection, and closing it would crash the process.
+        """
+        if in_order and not is_applying:
             try:
                 remember_shown(self.database, self.group_dir, self.applier.state.applied_index)
             except OSError as error:
                 logger.warning("How far %s is was not noted: %s", self.database, error)
         self.store.close()
-        self.connection.close()
+        if not is_applying:
+            self.connection.close()
 
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:

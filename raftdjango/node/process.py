@@ -13,7 +13,7 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, cast
 
-from raftdjango.applier import open_database
+from raftdjango.applier import Locked, open_database
 from raftdjango.node.copies.taking import Taking
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.database import read_members
@@ -164,7 +164,7 @@ class RaftNode:
             raise StartRefused(
                 "The raftnode was told to stop before it had a copy of the database."
             )
-        await asyncio.to_thread(taking.install)
+        await self._install(taking, database)
         return open_group(self.settings, name, database)
 
     async def _fetch(self, taking: Taking) -> bool:
@@ -175,6 +175,17 @@ class RaftNode:
             return await asyncio.to_thread(taking.fetch)
         finally:
             stopping.cancel()
+
+    async def _install(self, taking: Taking, database: Path, shown: int = 0) -> None:
+        """Put a copy in the database's place, once no other program keeps the write lock."""
+        while True:
+            try:
+                return await asyncio.to_thread(taking.install, shown)
+            except Locked as error:
+                why = f"A copy cannot replace {database}: another program keeps its write lock"
+                if self._stop.is_set():
+                    raise StartRefused(f"{why}.") from error
+                logger.warning("%s. End that program's transaction.", why)
 
     def _on_behind(self, name: str, index_min: int | None) -> None:
         if name not in self._catching_up and not self._stop.is_set():
@@ -204,6 +215,8 @@ class RaftNode:
             elif not all([await asyncio.to_thread(takes_more, each) for each in before.folders]):
                 return
             await before.abandon()
+            if not await before.wait_for_database(self._stop):
+                return
             while not await self._open_anew(before, taking) and not self._stop.is_set():
                 await before.wait_for_room(self._stop)
         except Exception as error:
@@ -218,9 +231,10 @@ class RaftNode:
         name = before.name
         try:
             if taking is not None:
-                await asyncio.to_thread(taking.install, before.shown_index)
+                await self._install(taking, before.database, before.shown_index)
             self._add(open_group(self.settings, name, before.database))
             self.groups[name].first_ready = before.first_ready
+            self.groups[name].is_from_copy = taking is not None and not taking.is_too_old
             await self.groups[name].start()
         except Exception as error:
             if not any(is_full(error, folder) for folder in before.folders):

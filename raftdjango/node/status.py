@@ -161,6 +161,7 @@ def group_status(group: Group, opened: OpenedGroup) -> dict[str, Any]:
         "ready": not reason,
         "not_ready_reason": reason,
         "differs": group.comparing.differs,
+        "from_copy": group.is_from_copy,
         "suspect": group.comparing.is_suspect,
         "compared_index": group.comparing.equal_at or None,
         "queues": {

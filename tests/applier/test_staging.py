@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import threading
+from unittest import mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftcore.types import Entry, EntryKind
 from raftdjango.applier import engine, staging
 from raftdjango.applier.outcomes import PRUNE_EVERY
+from raftdjango.node.consensus.applier_runner import apply_log
 from raftdjango.node.copies.comparing import digests_of
 from raftdjango.writeset import (
     BlindInsert,
@@ -60,6 +63,17 @@ def test_verdict_and_rows_are_those_of_one_entry(pieces):
     assert node.apply(*inserts) == expected
     for query in ("* FROM t", "* FROM sqlite_sequence", "name FROM raftdjango_changes"):
         assert repr(node.select(f"SELECT {query}")) == repr(whole.select(f"SELECT {query}"))
+
+
+def test_no_checkpoint_outlasts_applying_a_log(tmp_path):
+    """Its caller goes on to have the file to itself."""
+    node, ended = Replica(SCHEMA, path=tmp_path / "db"), threading.Event()
+    commands = node.wrap(Stage(0, ROWS)), node.command(InsertStaged(T, 0, len(ROWS)))
+    entries = [Entry(e.index, 1, EntryKind.COMMAND, 0, e.command) for e in node.entries(commands)]
+    checkpoint = threading.Timer(0.2, ended.set)
+    with mock.patch.object(engine, "start_checkpoint", lambda *_: checkpoint.start() or checkpoint):
+        apply_log(node.applier, mock.Mock(entries=lambda *_: entries), entries[-1].index)
+    assert ended.is_set()
 
 
 def test_without_one_of_its_rows_a_transaction_writes_none():

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftdjango.applier import EnvironmentFault, tables_digest, user_tables
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, MEET_CONDITION
-from raftdjango.writeset import BlindUpdate, Insert, Table, VerdictKind
+from raftdjango.writeset import BlindDelete, BlindUpdate, Insert, Table, VerdictKind
 from tests.applier.replica import Replica
 
 ITEM = Table("item", ("id", "body"), (0,))
@@ -92,6 +92,14 @@ class TestIndexThatLacksRows:
             ("x", 2, "body"),
         ]
         node.connection.execute("INSERT INTO found (found) VALUES ('integrity-check')")
+
+    def test_is_made_anew_behind_the_entry_of_its_batch_that_made_it_wrong(self, replica):
+        node = replica(SCHEMA[0], *INDEX[:3], "INSERT INTO item VALUES (1, 'a'), (2, 'b c')")
+        changes = [BlindUpdate(ITEM, ((1,),), ((1, "a x y"),))]
+        changes += [BlindDelete(ITEM, ((key,),)) for key in (1, 2)]
+        applied = node.batch(list(map(node.command, changes)))
+        assert [each.verdict.kind for each in applied] == [VerdictKind.APPLIED] * 3
+        assert indexed(node) == []
 
     def test_stops_the_node_where_nothing_tells_what_was_indexed(self, replica):
         contentless = INDEX[0].replace("'item', content_rowid='id'", "''")

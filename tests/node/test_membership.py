@@ -8,6 +8,7 @@ import shutil
 import sqlite3
 import threading
 from contextlib import closing
+from functools import partial
 from itertools import chain, repeat
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from raftcore.effects import RoleChanged
 from raftcore.messages import Removed
 from raftcore.storage import WriteAheadLog
 from raftcore.types import Role
+from raftdjango.applier import Applier
 from raftdjango.node import process
 from raftdjango.node.consensus.loop import monotonic_ms
 from raftdjango.node.copies import taking
@@ -243,6 +245,66 @@ def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path, monke
     on_machines(tmp_path, scenario)
     assert len(steps) == 2
     assert min(steps) >= 0
+
+
+@pytest.mark.parametrize("resync", [False, True])
+def test_the_database_stays_open_for_an_entry_that_takes_long(tmp_path, monkeypatch, resync):
+    """To close a connection that another thread uses crashes the process."""
+    apply_batch, fetch = Applier.apply_batch, Taking.fetch
+    fetched, begun, go_on, applied = threading.Event(), threading.Event(), threading.Event(), []
+
+    def slow_fetch(self):
+        fetch(self)
+        fetched.set()
+        return begun.wait(60)
+
+    def slowly(applier, entries):
+        begun.set()
+        assert go_on.wait(60)
+        applied.extend(done := apply_batch(applier, entries))
+        return done
+
+    async def scenario(machines):
+        await formed(machines, "n1", "n2")
+        monkeypatch.setattr("raftdjango.node.group.JOIN_S", 0.1)
+        monkeypatch.setattr(Taking, "fetch", slow_fetch)
+        before = machines.nodes["n2"].groups[GROUP]
+        if resync:
+            before.comparing.resync()
+            await until(fetched.is_set)
+        applier = before._opened.applier
+        applier.apply_at_once, applier.apply_batch = lambda _: None, partial(slowly, applier)
+        await change(machines, "n1", Barrier())
+        await until(begun.is_set)
+        await (until(lambda: before._closed) if resync else machines.stop("n2"))
+        await asyncio.sleep(0.2)
+        assert not resync or machines.nodes["n2"].groups[GROUP] is before
+        go_on.set()
+        await until(lambda: applied)
+        if resync:
+            await until(lambda: status(machines, "n2")["from_copy"])
+
+    on_machines(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("gives_way", [False, True])
+def test_a_copy_asks_for_the_write_lock(tmp_path, monkeypatch, caplog, gives_way):
+    monkeypatch.setattr(taking, "LOCK_WAIT_S", 0.1)
+
+    async def scenario(machines):
+        await formed(machines, "n1", "n2")
+        before = machines.nodes["n2"].groups[GROUP]
+        with closing(sqlite3.connect(before.database, isolation_level=None)) as shell:
+            shell.execute("BEGIN IMMEDIATE")
+            before.comparing.resync()
+            await until(lambda: "keeps its write lock" in caplog.text)
+            await until(before._opened.right_of_way.waited_ms)
+            if not gives_way:
+                await machines.stop("n2")
+                return
+        await until(lambda: status(machines, "n2")["from_copy"])
+
+    on_machines(tmp_path, scenario)
 
 
 def test_a_join_that_was_interrupted_goes_on(

@@ -321,8 +321,11 @@ class ApplierRunner:
 
 def apply_log(applier: Applier, log: LogStore, last: int) -> None:
     """Apply the log's entries up to `last` to a database that no running group uses."""
-    while (index := applier.state.applied_index + 1) <= last:
-        applier.apply_batch(log_entries(log.entries(index, last, APPLY_BATCH_BYTES_MAX)))
+    try:
+        while (index := applier.state.applied_index + 1) <= last:
+            applier.apply_batch(log_entries(log.entries(index, last, APPLY_BATCH_BYTES_MAX)))
+    finally:
+        applier.finish_checkpoint()
 
 
 def log_entries(entries: Iterable[Entry]) -> list[LogEntry]:

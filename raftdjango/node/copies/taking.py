@@ -27,6 +27,7 @@ from raftcore.starting import align
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.applier.database import remove_database
+from raftdjango.applier.restoring import copy_into
 from raftdjango.node.consensus.applier_runner import apply_log
 from raftdjango.node.copies.doubt import database_replaced
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
@@ -39,6 +40,7 @@ from raftdjango.node.peers.signing import PeerIdentity, SignatureRefused, Signer
 from raftdjango.node.peers.transport import copy_path, members_path
 from raftdjango.node.room import is_full, shortage
 from raftdjango.node.versions import differences, versions
+from raftdjango.right_of_way.order import RightOfWay
 from raftdjango.writeset import LEVEL, member_name
 
 if TYPE_CHECKING:
@@ -56,6 +58,8 @@ ANSWER_S = 10.0
 ASK_AGAIN_S = 0.5
 """While a peer is making its copy, and between rounds in which no peer had one."""
 PROGRESS_S = 5.0
+LOCK_WAIT_S = 2.0
+"""For the write lock, beyond the time that workers have to give way."""
 PATIENCE_S = 15.0
 """After so long without a piece another peer is asked: one that is frozen takes its time to fail."""
 
@@ -85,6 +89,7 @@ class Taking:
         self._database = database
         self._index_min = index_min
         self._join = join
+        self._lock_wait_s = settings.lock_yield_ms / 1000 + LOCK_WAIT_S
         self._group_dir = settings.group_dir(group)
         self._path = self._group_dir / "copy.taken"
         self._identity = open_identity(self._group_dir, group=group, node_id=settings.node_id)
@@ -165,7 +170,8 @@ class Taking:
     def install(self, shown: int = 0) -> None:
         """Put the copy that is here in the place of the database; neither may be in use by this process.
 
-        `shown`: the last entry that this node has applied.  Harmless when called again, also after a failure.
+        `shown`: the last entry that this node has applied.  Harmless when called again, also after a failure,
+        such as `Locked`: another program keeps the write lock.
         """
         if not self._path.exists():
             return
@@ -183,9 +189,8 @@ class Taking:
         forget_shown(self._group_dir)
         source = sqlite3.connect(f"{self._path.as_uri()}?immutable=1", uri=True)
         with closing(source), closing(open_database(self._database)) as target:
-            # The log does not have these entries, and a peer may need this node's vote to give them again.
-            target.execute("PRAGMA synchronous = FULL")
-            source.backup(target)
+            # Durably: the log lacks these entries, and a peer may need this node's vote to give them again.
+            copy_into(target, source, RightOfWay.open(self._group_dir).wanted, self._lock_wait_s)
         database_replaced(self._group_dir)
         remove_database(self._path)
 

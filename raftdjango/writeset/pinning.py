@@ -11,9 +11,11 @@ while nothing is pinned.
 from __future__ import annotations
 
 import atexit
+import datetime as dt
 import random
 import re
 import sqlite3
+import uuid
 from contextlib import contextmanager
 from functools import lru_cache
 from hashlib import blake2b
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 RANDOM_BYTES_MAX = 1_000_000_000
 _NOW = "now"
+_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _SUBSECOND = frozenset({"subsec", "subsecond"})
 _LOCAL_TIME = frozenset({"localtime", "utc"})
 _TIME_ARGUMENTS = {
@@ -45,7 +48,7 @@ _CURRENT = {
     "current_time": slice(11, 19),
 }
 
-DRAWN_FUNCTIONS = frozenset({*_TIME_ARGUMENTS, "random", "randomblob", "rand"})
+DRAWN_FUNCTIONS = frozenset({*_TIME_ARGUMENTS, "random", "randomblob", "rand", "uuidv4", "uuidv7"})
 """Those that give what is pinned, and nothing where rows are applied."""
 PINNED_FUNCTIONS = DRAWN_FUNCTIONS | _CURRENT.keys()
 FORBIDDEN_FUNCTIONS = {
@@ -146,7 +149,10 @@ class Pinning:
                 create(name, -1, self._time_function(name), deterministic=True)
         create("random", 0, self._random_integer)
         create("randomblob", 1, self._random_blob)
-        create("rand", 0, self._random_fraction)  # Django's
+        # Django's, which has the last two from 6.1 on.
+        create("rand", 0, self._random_fraction)
+        create("uuidv4", 0, self._uuid4)
+        create("uuidv7", 0, self._uuid7)
         self._installed = True
 
     def _refuse(self, what: str) -> None:
@@ -207,6 +213,17 @@ class Pinning:
     def _random_fraction(self) -> float:
         return (int.from_bytes(self._bytes("RAND()", 7), "big") >> 3) / 2**53
 
+    def _uuid4(self) -> str:
+        return uuid.UUID(bytes=self._bytes("UUID4()", 16), version=4).hex
+
+    def _uuid7(self) -> str:
+        """Milliseconds, version, and the rest as in version 4: RFC 9562, section 5.7."""
+        rest = self._uuid4()[13:]
+        if self._now is None:
+            return str(uuid.uuid7().hex)  # type: ignore[attr-defined]  # Python 3.14, as Django needs
+        ms = (dt.datetime.fromisoformat(f"{self._now}Z") - _EPOCH) // dt.timedelta(milliseconds=1)
+        return f"{ms:012x}7{rest}"
+
     def _bytes(self, what: str, count: int) -> bytes:
         if self._random is not None:
             return self._random.take(count)
@@ -249,6 +266,12 @@ def tokens(sql: str) -> Iterator[Token]:
         if kind is not None:
             quoted = kind in {"quoted", "tick", "bracket"}
             yield Token("name" if quoted else kind, match[kind], match.start())
+
+
+@lru_cache(maxsize=1024)
+def has_word(sql: str, word: str) -> bool:
+    """Whether the SQL has this lower-case word outside quotes and comments."""
+    return any(kind == "word" and text.lower() == word for kind, text, _ in tokens(sql))
 
 
 def unpinnable(sql: str, *, in_time_zone: bool = False) -> str | None:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from unittest import mock
+from uuid import UUID
 
 import pytest
+from django.db.backends.sqlite3._functions import register
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdjango.writeset import Pins
-from raftdjango.writeset.pinning import Pinning, unpinnable
+from raftdjango.writeset.pinning import DRAWN_FUNCTIONS, Pinning, unpinnable
 
 PINS = Pins(b"seed", "2026-02-03 04:05:06.789")
 NOW = "2026-02-03 04:05:06"
@@ -175,3 +178,33 @@ def test_what_can_be_pinned_passes(sql):
 def test_any_text_can_be_judged(text):
     unpinnable(text)
     assert unpinnable(f"SELECT changes() -- {text}") is not None
+
+
+def test_every_function_of_djangos_that_is_not_deterministic_is_pinned():
+    """A newer Django may bring another one, and each node would store its own values."""
+    connection = mock.MagicMock()
+    register(connection)
+    drawn = {
+        call.args[0].lower()
+        for call in connection.create_function.call_args_list
+        if not call.kwargs.get("deterministic")
+    }
+    assert "rand" in drawn
+    assert drawn <= DRAWN_FUNCTIONS
+
+
+@pytest.mark.parametrize("version", [4, 7])
+def test_uuids_are_the_same_on_every_node(version):
+    def drawn():
+        with closing(sqlite3.connect(":memory:")) as connection:
+            pinning, query = Pinning(connection, outside="refused"), f"SELECT UUIDV{version}()"
+            with pytest.raises(sqlite3.OperationalError):
+                connection.execute(query)
+            with pinning.pinned(Pins(b"seed", "2022-02-22 19:22:22.000")):
+                return [connection.execute(query).fetchone()[0] for _ in range(2)]
+
+    first, second = drawn()
+    assert [first, second] == drawn()
+    assert first != second
+    assert UUID(first).version == version
+    assert first.startswith("017f22e279b0") is (version == 7)  # RFC 9562, appendix A.6

@@ -96,7 +96,7 @@ def _children(operations: Operations, link: Link, old: Row, action: str) -> list
 
 
 def _places(child: Plan, link: Link) -> list[int]:
-    names = [column.lower() for column in child.table.columns]
+    names = [child.fold(column) for column in child.table.columns]
     return [names.index(column) for column in link.foreign_key.columns]
 
 

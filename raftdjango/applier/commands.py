@@ -55,7 +55,7 @@ def run(cursor: sqlite3.Cursor, schema: Schema, body: Body, time_ms: int) -> Ver
         case BindIncarnation():
             _bind(cursor, body)
         case RaiseLevel():
-            _raise_level(cursor, body)
+            raise_level(cursor, body)
         case ChangeMember():
             _change_member(cursor, body)
         case _ if not isinstance(body, Barrier | HandOver | Compare):
@@ -75,7 +75,8 @@ def _form(cursor: sqlite3.Cursor, command: FormCluster) -> None:
         )
 
 
-def _raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
+def raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
+    """Store the level, and give the product's tables what comes with it."""
     cursor.execute(
         f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, x'', ?) ON CONFLICT (name)"
         " DO UPDATE SET until_ms = max(until_ms, excluded.until_ms)",

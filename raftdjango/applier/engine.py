@@ -156,6 +156,7 @@ class Applier:
         if state is None:
             raise EnvironmentFault("The database is not prepared: it has no raftdjango_* tables.")
         self._state = state
+        self._schema.follow(state.level)
 
     # Batches -------------------------------------------------------------------------------------
 
@@ -410,6 +411,7 @@ class Applier:
         return Applied(entry.index, proposal_id, verdict, entry.time_ms)
 
     def _decide(self, entry: LogEntry, body: Body) -> Verdict:
+        self._schema.follow(self._next_state.level)
         try:
             if isinstance(body, WriteSet):
                 return self._change(entry, body)

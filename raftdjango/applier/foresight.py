@@ -131,10 +131,10 @@ class _Ahead:
         if self._writes:
             # Rows may go meanwhile, SQLite's own counter does not fall but by statements.
             certain = max(following, sequences(schema).get(name, 0) + 1)
-            if first != certain or self._reach.get(name.lower(), 0) >= first:
+            if first != certain or self._reach.get(schema.fold(name), 0) >= first:
                 raise _Unknown
         self._next_keys[name] = first + lease.count
-        keyless = self._keyless.get(name.lower(), 0)
+        keyless = self._keyless.get(schema.fold(name), 0)
         if keyless >= lease.count:
             raise _Unknown
         count = lease.count - keyless if keyless else 0
@@ -167,7 +167,7 @@ class _Ahead:
         if isinstance(operation, (Statement, InsertStaged)):
             raise _Unknown
         table = operation.table
-        name = table.name.lower()
+        name = self._schema.fold(table.name)
         key = table.key[0]
         if name == "sqlite_sequence" or keys_chosen_by(operation):
             raise _Unknown

@@ -122,6 +122,8 @@ def _rows_of(write_set: WriteSet, operations: Operations) -> float:
         plan = operations.plan(operation.table)
         if plan.has_triggers or (plan.incoming and _removes_keys(operation, plan)):
             return inf
+        if plan.formats_text:  # Beyond `LIGHT_VALUE_BYTES_MAX` printf() gives NULL, not an error.
+            return inf
         if isinstance(operation, (BlindUpdate, BlindDelete)):
             rows += len(operation.keys) - 1
     return rows

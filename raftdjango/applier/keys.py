@@ -43,7 +43,11 @@ def sequences(schema: Schema) -> dict[str, int]:
 def highest_key(schema: Schema, declared: TableSchema) -> int:
     """The highest key that the table has, or had while it counts with AUTOINCREMENT."""
     column = quote(declared.table.columns[declared.table.key[0]])
-    ((highest,),) = schema.rows(f"SELECT max({column}) FROM main.{quote(declared.table.name)}")
+    # A column that is INTEGER PRIMARY KEY DESC is no rowid, and takes texts and fractions too.
+    ((highest,),) = schema.rows(
+        f"SELECT CAST(max({column}) AS INTEGER) FROM main.{quote(declared.table.name)}"
+        f" WHERE {column} <= {INTEGER_MAX}"
+    )
     counter = 0
     if schema.has_sequences:
         ((counter,),) = schema.rows(_COUNTER, (declared.table.name,))  # type: ignore[assignment]

@@ -170,7 +170,8 @@ class Operations:
             return False
         if isinstance(operation, (BlindUpdate, BlindDelete)) and len(operation.keys) != 1:
             return False
-        return not self.plan(operation.table).has_foreign_keys
+        plan = self.plan(operation.table)
+        return not (plan.has_foreign_keys or plan.has_triggers)
 
     def _check_references(self, operations: Sequence[Operation]) -> None:
         if violated := self.references.violation(self._cursor):
@@ -178,14 +179,13 @@ class Operations:
             kind = VerdictKind.CONSTRAINT_CONFLICT if captured else VerdictKind.INTEGRITY_ERROR
             raise Rejected(Verdict(kind, table=violated.child, message=MESSAGE))
 
-    def _execute_many(self, sql: str, rows: Sequence[Row]) -> None:
+    def _execute_many(self, sql: str, rows: Sequence[Row]) -> int:
         """Row by row: within a savepoint, each INSERT of several rows journals its pages anew, in a temporary file."""
         if len(rows) == 1:
-            self._cursor.execute(sql, rows[0])
-        else:
-            # On a cursor of its own.  One that lives on keeps the statement, and then closing the connection
-            # leaves the file open and SQLite's write-ahead log beside it.
-            self._cursor.connection.executemany(sql, rows)
+            return self._cursor.execute(sql, rows[0]).rowcount
+        # On a cursor of its own.  One that lives on keeps the statement, and then closing the connection
+        # leaves the file open and SQLite's write-ahead log beside it.
+        return self._cursor.connection.executemany(sql, rows).rowcount
 
     # Captured ------------------------------------------------------------------------------------
 
@@ -209,6 +209,12 @@ class Operations:
             raise conflict(plan.table, key, CHANGED)
         return row
 
+    def _wrote(self, plan: Plan, count: int, captured: int = 1) -> None:
+        """A trigger may ignore a row here that it let pass in the worker, as another transaction came first."""
+        if plan.has_triggers and count != captured and self._schema.is_exact:
+            raise conflict(plan.table, (), ROWS)
+        self.changed.add(plan.table.name)
+
     def _reread(self, plan: Plan, row: Row) -> Row:
         """A whole row with generated columns that foreign keys need, after it was written."""
         if not plan.extra:
@@ -218,8 +224,8 @@ class Operations:
 
     def _inserts(self, operations: Sequence[Insert]) -> None:
         plan = self.plan(operations[0].table)
-        self._execute_many(plan.insert_whole, [each.row for each in operations])
-        self.changed.add(plan.table.name)
+        count = self._execute_many(plan.insert_whole, [each.row for each in operations])
+        self._wrote(plan, count, len(operations))
         if plan.outgoing:
             rows = [self._reread(plan, each.row) for each in operations]
             self.references.written(plan, rows)
@@ -231,7 +237,7 @@ class Operations:
         sql = plan.insert_from(staging.select(len(plan.table.columns)))
         places = tuple({place for link in plan.outgoing for place in link.positions})
         rows = set(self._cursor.execute(sql + plan.returning(places), piece))
-        self.changed.add(plan.table.name)
+        self._wrote(plan, self._cursor.rowcount, operation.count)
         self.references.written(plan, [plan.spread(places, row) for row in rows])
 
     def _update(self, operation: Update) -> None:
@@ -240,7 +246,7 @@ class Operations:
         if operation.changes:
             columns, values = zip(*operation.changes, strict=True)
             self._cursor.execute(plan.update(columns), (*values, *operation.key))
-            self.changed.add(plan.table.name)
+            self._wrote(plan, self._cursor.rowcount)
             if plan.has_foreign_keys:
                 self.references.changed(plan, old, self._changed(plan, old, operation.changes))
 
@@ -254,7 +260,7 @@ class Operations:
         plan = self.plan(operation.table)
         old = self._certify(plan, operation.key, operation.before)
         self._cursor.execute(plan.delete_by_key, operation.key)
-        self.changed.add(plan.table.name)
+        self._wrote(plan, self._cursor.rowcount)
         if plan.incoming:
             self.references.removed(plan, old)
 

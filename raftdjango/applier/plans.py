@@ -76,6 +76,12 @@ class Plan:
         outgoing, incoming = schema.outgoing(table.name), schema.incoming(table.name)
         self.has_foreign_keys = bool(outgoing or incoming)
         self.has_triggers = schema.has_triggers(table.name)
+        self.formats_text = schema.formats_text(table.name)
+        self.fold = schema.fold
+        # A conflict clause of the table's own must not undo more than one statement.  But OR ABORT also
+        # overrides the clauses in triggers, such as an INSERT OR REPLACE into a full-text table.
+        is_plain = schema.is_exact and self.declared and not self.declared.has_conflict_clause
+        self._or_abort = "" if is_plain else " OR ABORT"
         self.extra: tuple[str, ...] = ()
         """Generated columns that foreign keys need: read after the table's own."""
         self.outgoing, self.incoming = self._links(outgoing, incoming)
@@ -94,7 +100,7 @@ class Plan:
     def _links(
         self, outgoing: Sequence[ForeignKey], incoming: Sequence[ForeignKey]
     ) -> tuple[list[Link], list[Link]]:
-        places = {column.lower(): n for n, column in enumerate(self.table.columns)}
+        places = {self.fold(column): n for n, column in enumerate(self.table.columns)}
 
         def link(foreign_key: ForeignKey, columns: tuple[str, ...]) -> Link:
             for column in columns:
@@ -146,23 +152,24 @@ class Plan:
         return plan
 
     def _insert(self, columns: tuple[int, ...], returning: tuple[str, ...] = ()) -> str:
-        """OR ABORT: a conflict clause of the table's own must not undo more than this statement."""
         names = ", ".join(quote(self.table.columns[place]) for place in columns)
         marks = ", ".join("?" * len(columns))
         values = f"({names}) VALUES ({marks})" if columns else "DEFAULT VALUES"
         answers = ", ".join(f"+{quote(name)} AS c{n}" for n, name in enumerate(returning))
-        return f"INSERT OR ABORT INTO {self.name} {values}{answers and f' RETURNING {answers}'}"
+        return (
+            f"INSERT{self._or_abort} INTO {self.name} {values}{answers and f' RETURNING {answers}'}"
+        )
 
     def insert_from(self, select: str) -> str:
         """INSERT of the whole rows that a query gives."""
         names = ", ".join(map(quote, self.table.columns))
-        return f"INSERT OR ABORT INTO {self.name} ({names}) {select}"
+        return f"INSERT{self._or_abort} INTO {self.name} ({names}) {select}"
 
     def update(self, columns: tuple[int, ...]) -> str:
         """UPDATE of these columns by key."""
         sql = self._updates.get(columns)
         if sql is None:
             changes = ", ".join(f"{quote(self.table.columns[place])} = ?" for place in columns)
-            sql = f"UPDATE OR ABORT {self.name} SET {changes} WHERE {self.where}"
+            sql = f"UPDATE{self._or_abort} {self.name} SET {changes} WHERE {self.where}"
             _keep(self._updates, columns, sql)
         return sql

@@ -5,19 +5,23 @@ Read from the database, never from models, and kept until the schema changes.
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from raftdjango.applier.changes import folded
 from raftdjango.applier.tables import quote
 from raftdjango.writeset import Table
-from raftdjango.writeset.chosen_keys import has_autoincrement
+from raftdjango.writeset.parts import EXACT_LEVEL
+from raftdjango.writeset.pinning import has_word
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ACTIONS = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})
+_FORMATS = re.compile(r"(printf|format)\W*\(", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -54,6 +58,8 @@ class TableSchema:
     """Is the primary key the rowid, so that SQLite would choose one?"""
     autoincrement: bool
     """Does SQLite remember the highest key that there was?"""
+    has_conflict_clause: bool
+    """Might a constraint have an ON CONFLICT of its own?"""
 
 
 class Schema:
@@ -71,6 +77,18 @@ class Schema:
         self._tables: dict[str, TableSchema | None] = {}
         self._has_sequences: bool | None = None
         self._triggered: frozenset[str] | None = None
+        self.is_exact = False
+        """See `EXACT_LEVEL`."""
+
+    def follow(self, level: int) -> None:
+        """Read the schema as a cluster of this level does."""
+        if self.is_exact is not (level >= EXACT_LEVEL):
+            self.is_exact = not self.is_exact
+            self.forget()
+
+    def fold(self, name: str) -> str:
+        """A name as it is compared.  To SQLite "Ä" and "ä" differ."""
+        return folded(name) if self.is_exact else name.lower()
 
     def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[tuple[object, ...]]:
         """Rows as plain tuples, whatever the connection makes of them elsewhere."""
@@ -110,20 +128,27 @@ class Schema:
         """Foreign keys by which this table refers to others (or to itself)."""
         if self._outgoing is None:
             self._read_foreign_keys()
-        return (self._outgoing or {}).get(name.lower(), ())
+        return (self._outgoing or {}).get(self.fold(name), ())
 
     def incoming(self, name: str) -> Sequence[ForeignKey]:
         """Foreign keys by which others (or the table itself) refer to this table."""
         if self._outgoing is None:
             self._read_foreign_keys()
-        return self._incoming.get(name.lower(), ())
+        return self._incoming.get(self.fold(name), ())
 
     def has_triggers(self, name: str) -> bool:
         """Does the table have triggers, which may do any amount of work?"""
         if self._triggered is None:
             found = self.rows("SELECT tbl_name FROM main.sqlite_master WHERE type = 'trigger'")
-            self._triggered = frozenset(str(table).lower() for (table,) in found)
-        return name.lower() in self._triggered
+            self._triggered = frozenset(self.fold(str(table)) for (table,) in found)
+        return self.fold(name) in self._triggered
+
+    def formats_text(self, name: str) -> bool:
+        """Might a constraint, column or index of the table call `printf()`?"""
+        found = self.rows(
+            "SELECT sql FROM main.sqlite_master WHERE tbl_name = ? COLLATE NOCASE", (name,)
+        )
+        return any(_FORMATS.search(str(sql)) for (sql,) in found)
 
     def has_update_actions(self) -> bool:
         """Does some foreign key change children when a parent's key changes?"""
@@ -135,7 +160,7 @@ class Schema:
 
     def table(self, name: str) -> TableSchema | None:
         """The table as the database has it; None: there is no such table."""
-        lower = name.lower()
+        lower = self.fold(name)
         if lower not in self._tables:
             self._tables[lower] = self._read_table(name)
         return self._tables[lower]
@@ -164,12 +189,19 @@ class Schema:
                 key.append((int(str(place)), len(columns)))
                 types[column_name] = str(declared).upper()
             if default is not None:
-                defaults[column_name.lower()] = str(default)
+                defaults[self.fold(column_name)] = str(default)
             columns.append(column_name)
         positions = tuple(position for _, position in sorted(key))
         integer_key = list(types.values()) == ["INTEGER"] and not _is_without_rowid(sql)
         table = Table(exact, tuple(columns), positions)
-        return TableSchema(table, tuple(generated), defaults, integer_key, has_autoincrement(sql))
+        return TableSchema(
+            table,
+            tuple(generated),
+            defaults,
+            integer_key,
+            has_word(sql, "autoincrement"),
+            has_word(sql, "conflict"),
+        )
 
     def _read_foreign_keys(self) -> None:
         raw: dict[tuple[str, int], list[tuple[object, ...]]] = defaultdict(list)
@@ -182,23 +214,23 @@ class Schema:
         outgoing, incoming = defaultdict(list), defaultdict(list)
         for (child, _), rows in raw.items():
             key = self._foreign_key(child, rows)
-            outgoing[child.lower()].append(key)
-            incoming[key.parent.lower()].append(key)
+            outgoing[self.fold(child)].append(key)
+            incoming[self.fold(key.parent)].append(key)
         self._outgoing, self._incoming = dict(outgoing), dict(incoming)
 
     def _foreign_key(self, child: str, rows: list[tuple[object, ...]]) -> ForeignKey:
         _, _, parent_name, _, first_to, on_update, on_delete = rows[0]
-        columns = tuple(str(row[3]).lower() for row in rows)
+        columns = tuple(self.fold(str(row[3])) for row in rows)
         parent = self.table(str(parent_name))
         broken, collations = "", ("BINARY",) * len(columns)
         if parent is None:
             broken = f"no such table: main.{parent_name}"
-            parent_columns = tuple(str(row[4] or row[3]).lower() for row in rows)
+            parent_columns = tuple(self.fold(str(row[4] or row[3])) for row in rows)
         else:
             if first_to is None:
-                parent_columns = tuple(parent.table.columns[p].lower() for p in parent.table.key)
+                parent_columns = tuple(self.fold(parent.table.columns[p]) for p in parent.table.key)
             else:
-                parent_columns = tuple(str(row[4]).lower() for row in rows)
+                parent_columns = tuple(self.fold(str(row[4])) for row in rows)
             found = self._collations(parent, parent_columns)
             if found is None or len(parent_columns) != len(columns):
                 broken = f'foreign key mismatch - "{child}" referencing "{parent_name}"'
@@ -226,13 +258,13 @@ class Schema:
 
     def _collations(self, parent: TableSchema, columns: tuple[str, ...]) -> tuple[str, ...] | None:
         """Collations of the parent's columns in the key that is referred to; None: no such key."""
-        key = tuple(parent.table.columns[position].lower() for position in parent.table.key)
+        key = tuple(self.fold(parent.table.columns[position]) for position in parent.table.key)
         for (index,) in self.rows(
             """SELECT name FROM pragma_index_list(?, 'main') WHERE "unique" AND NOT partial""",
             (parent.table.name,),
         ):
             members = {
-                str(column or "").lower(): str(collation)
+                self.fold(str(column or "")): str(collation)
                 for column, collation in self.rows(
                     "SELECT name, coll FROM pragma_index_xinfo(?, 'main') WHERE key", (index,)
                 )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.tables import KEY, TABLES, has_table, has_tables, quote
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
-from raftdjango.writeset.chosen_keys import has_autoincrement
+from raftdjango.writeset.pinning import has_word
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,7 +47,7 @@ def _raise_sequences(connection: sqlite3.Connection) -> None:
         f"SELECT table_name, next_key, sql FROM main.{KEY} JOIN main.sqlite_master"
         " ON type = 'table' AND name = table_name"
     ).fetchall():
-        if not has_autoincrement(sql):
+        if not has_word(sql, "autoincrement"):
             continue
         changed = connection.execute(
             "UPDATE main.sqlite_sequence SET seq = max(CAST(seq AS INTEGER), ?) WHERE name = ?",

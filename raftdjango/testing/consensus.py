@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from raftdjango.applier import (
     Applier,
     LogEntry,
+    commands,
     expected_digest,
     open_database,
     stored_outcome,
@@ -43,6 +44,7 @@ from raftdjango.writeset import (
     Claimed,
     Command,
     KeyLease,
+    RaiseLevel,
     Statement,
     VerdictKind,
     Wanted,
@@ -115,6 +117,9 @@ class Consensus:
         self.connection = open_database(path)
         self.applier = Applier(self.connection, patience_s=30.0)
         self.applier.prepare()
+        if self.applier.state.level < LEVEL:
+            commands.raise_level(self.connection.cursor(), RaiseLevel(LEVEL))
+            self.applier.prepare()
         self.reader = open_database(path, for_applier=False)
         """Shows the newest commit; used under the lock of `leases`."""
         self._started = time.monotonic()

@@ -7,10 +7,7 @@ lease of lower keys does not matter.
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 from raftdjango.writeset.parts import Operation, Table, ValidatedRead
-from raftdjango.writeset.pinning import tokens
 
 ALLOCATOR = "raftdjango_key"
 """By table: the first key that was not leased yet."""
@@ -29,12 +26,6 @@ def with_remedy(message: str) -> str:
         f"{message}: a row has, or had, a key next to the largest that SQLite knows. Nothing was written. "
         "Give rows keys of your own, or remove that row and lower the table's number in sqlite_sequence."
     )
-
-
-@lru_cache(maxsize=1024)
-def has_autoincrement(sql: str) -> bool:
-    """Whether a CREATE TABLE has the keyword, and not only a name, text or comment with these letters."""
-    return any(kind == "word" and text.lower() == "autoincrement" for kind, text, _ in tokens(sql))
 
 
 def keys_chosen(table: str, first: int) -> ValidatedRead:

@@ -10,7 +10,7 @@ from enum import IntEnum
 
 from raftdjango.writeset.immutable import immutable
 
-LEVEL = 6
+LEVEL = 7
 """The highest that this release knows; docs/internals/formats.md has what came with which."""
 MEMBERS_LEVEL = 3
 """From it on members can change: `ChangeMember`, `HandOver`, and the column `role` of the table of members."""
@@ -25,6 +25,9 @@ STAGED_LEVEL = 6
 """From it on large inserts may travel in pieces: `Stage`, `InsertStaged`, `Unstage`."""
 STAGED_COLUMNS_MAX = 64
 STAGED_BYTES_MAX = 512 * 1024 * 1024
+
+EXACT_LEVEL = 7
+"""From it on the applier follows SQLite in the case of names, and in triggers that ignore or replace rows."""
 """Of a piece: SQLite must be able to store each of its rows."""
 
 Value = None | int | float | str | bytes

@@ -211,3 +211,15 @@ def test_a_full_disk_is_the_environments_fault_here_too(tmp_path):
 
 def _connect(path: object) -> sqlite3.Connection:
     return sqlite3.connect(path, isolation_level=None)  # type: ignore[arg-type]
+
+
+def test_a_constraint_with_printf_is_left_to_the_thread(replica):
+    """Under a lowered limit it gives NULL for a long text, which passes any CHECK."""
+    node = replica(
+        "CREATE TABLE f (id INTEGER PRIMARY KEY, v CHECK (length(printf('%s%s%s', v, v, v)) < 9))"
+    )
+    table = Table("f", ("id", "v"), (0,))
+    node.apply(Insert(table, (1, "a")))
+    entries = node.entries([node.command(Insert(table, (2, "x" * 25_000)))])
+    (applied,) = node.applier.apply_at_once(entries) or node.applier.apply_batch(entries)
+    assert applied.verdict.kind is VerdictKind.CONSTRAINT_CONFLICT

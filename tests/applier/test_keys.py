@@ -265,6 +265,12 @@ def test_a_restart_changes_no_key_where_autoincrement_is_no_keyword(
     assert create(node, A, "c") == [3]
 
 
+def test_keys_that_are_no_integers_in_a_column_that_is_no_rowid(replica: Make) -> None:
+    node = replica("CREATE TABLE auto (id INTEGER PRIMARY KEY DESC, v)")
+    node.apply(*[Insert(A, (key, "odd")) for key in (1, 2.5, "A-1", b"x")])
+    assert create(node, A, "a") == [3]
+
+
 def test_a_row_that_fails_uses_up_no_key(replica: Make) -> None:
     node = replica("CREATE TABLE auto (id integer PRIMARY KEY AUTOINCREMENT, v UNIQUE)")
     assert create(node, A, "a") == [1]

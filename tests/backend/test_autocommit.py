@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import pytest
-from django.db import IntegrityError, OperationalError, connection, transaction
+from django.db import IntegrityError, OperationalError, connection, models, transaction
 from django.db.models import F
 from django.test import TestCase, TransactionTestCase
+from django.test.utils import isolate_apps
 
 from raftdjango.backends.sqlite3.statements import execution as statements
 from raftdjango.client import Outcome
@@ -186,6 +187,14 @@ class TestStaleViews(TransactionTestCase):
             Account.objects.create(pk=far_key(), name="bob")
         assert {each.name for each in Account.objects.all()} == {"ada", "bob", "carl 1", "carl 2"}
 
+    def test_a_blocks_first_write_that_changes_no_row(self) -> None:
+        def arrive(call: int) -> None:
+            elsewhere(lambda: Booking.objects.create(account=ada, amount=7))
+
+        ada = Account.objects.create(name="ada")
+        with before_each("refresh", arrive):
+            assert Booking.objects.filter(account=ada, amount__gt=0).delete()[0] == 1
+
     def test_a_block_without_errors_asks_for_no_refresh(self) -> None:
         with before_each("refresh", lambda call: None) as calls, transaction.atomic():
             Account.objects.create(name="ada")
@@ -323,6 +332,25 @@ class TestCommit(TransactionTestCase):
             Booking.objects.create(account_id=key)
             Account.objects.create(pk=key, name="late")
         assert Booking.objects.get().account.name == "late"
+
+    def test_a_tables_own_conflict_clause(self) -> None:
+        raw(
+            "CREATE TABLE own (id integer PRIMARY KEY AUTOINCREMENT, name UNIQUE ON CONFLICT REPLACE,"
+            " balance NOT NULL ON CONFLICT REPLACE DEFAULT 9)"
+        )
+        self.addCleanup(raw, "DROP TABLE own")
+        with isolate_apps("tests.backend"):
+
+            class Own(models.Model):
+                name, balance = models.TextField(), models.IntegerField()
+
+                class Meta:
+                    app_label, db_table = "backend", "own"
+
+            Own.objects.create(name="ada", balance=1)
+            again = Own.objects.create(name="ada", balance=2)
+            Own.objects.filter(pk=again.pk).update(balance=None)
+        assert raw("SELECT * FROM own") == [(again.pk, "ada", 9)]
 
     def test_the_drivers_error_is_the_cause(self) -> None:
         Account.objects.create(name="ada")

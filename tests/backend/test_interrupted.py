@@ -181,7 +181,7 @@ class TestKeys(TransactionTestCase):
     def test_a_block_survives_an_interrupted_key_probe(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="bob")
-            with given_way_at("SELECT max(") as met:
+            with given_way_at("SELECT CAST(max(") as met:
                 Account.objects.create(name="carl")
             assert met
         assert Account.objects.count() == 3

@@ -144,7 +144,9 @@ class TestLock(TransactionTestCase):
 
     def test_a_long_migration_keeps_it(self) -> None:
         def until(mine: HeldLock) -> int:
-            ((holder, until_ms),) = raw("SELECT holder, until_ms FROM raftdjango_lock")
+            ((holder, until_ms),) = raw(
+                "SELECT holder, until_ms FROM raftdjango_lock WHERE name != 'level'"
+            )
             assert holder == mine.holder
             return int(until_ms)
 

@@ -168,10 +168,10 @@ class TestFence(TransactionTestCase):
             with self.assertLogs("raftdjango.migrations", "ERROR"):
                 elsewhere(self.have_the_lock_for_a_while)
                 wait_until(lambda: mine.lost, "the loss noticed")
-            assert raw("SELECT * FROM raftdjango_lock") == []
+            assert raw("SELECT * FROM raftdjango_lock WHERE name != 'level'") == []
             with pytest.raises(MigrationLockLost, match="another migrate"):
                 mine.renew()
-        assert raw("SELECT * FROM raftdjango_lock") == []
+        assert raw("SELECT * FROM raftdjango_lock WHERE name != 'level'") == []
 
     def test_a_migration_that_has_not_begun_does_not_begin(self) -> None:
         client = connection.replication.client

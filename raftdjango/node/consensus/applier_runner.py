@@ -270,8 +270,10 @@ class ApplierRunner:
                 count = len(fault.applied)
                 if count:
                     self._tell(batch[:count], fault.applied)
-                if not isinstance(fault, Locked) or self._ended:
+                if not isinstance(fault, Locked):
                     raise
+                if self._ended:
+                    return
                 self.locked_since = self.locked_since or time.monotonic()
                 batch = batch[count:]
                 continue

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset import Table
-from raftdjango.writeset.chosen_keys import has_autoincrement
+from raftdjango.writeset.pinning import has_word
 
 if TYPE_CHECKING:
     import sqlite3
@@ -43,6 +43,8 @@ class TableSpec:
     """Places of all columns that can make a row break a unique constraint."""
     has_odd_unique: bool = False
     """Whether there are such of expressions or of some rows."""
+    has_conflict_clause: bool = False
+    """Whether a constraint might have an ON CONFLICT of its own, which appliers override."""
     numeric: frozenset[int] = frozenset()
     """Places of the columns in which SQLite makes numbers of texts that look like some."""
     real: frozenset[int] = frozenset()
@@ -100,7 +102,7 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
     unique, others = _unique(connection, name, columns)
     return TableSpec(
         table=table,
-        autoincrement=has_autoincrement(sql),
+        autoincrement=has_word(sql, "autoincrement"),
         rowid_key=columns[lone] if lone is not None and types[lone] == "INTEGER" else None,
         key_types=tuple(types[position] for position in key),
         # Unary plus hides the declared type, or the driver's converters would change the values.
@@ -113,6 +115,7 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
         unique=unique,
         kept_unique=frozenset(range(len(columns)) if others else chain(key, *unique)),
         has_odd_unique=others,
+        has_conflict_clause=has_word(sql, "conflict"),
         numeric=frozenset(place for place, kind in enumerate(types) if _is_numeric(kind)),
         real=frozenset(place for place, kind in enumerate(types) if _is_real(kind)),
     )

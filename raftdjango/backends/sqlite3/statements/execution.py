@@ -21,7 +21,6 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3.capture import journal
 from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.backends.sqlite3.chunks import ComparingCursor
-from raftdjango.backends.sqlite3.statements.blind import names_keys
 from raftdjango.backends.sqlite3.statements.classify import (
     Kind,
     has_upsert,
@@ -321,11 +320,9 @@ class Statements:
             self.rerun(immediate=False)
 
     def _missed_its_row(self, statement: Statement) -> bool:
-        """Whether a block's first write has found no row of the key that it names: it may be there by now."""
+        """Whether a block's first write has changed no row: it may on the cluster's latest data."""
         block = self.transaction.block
-        if statement.cursor.changed_rows or block.wrote or block.has_written:
-            return False
-        return names_keys(statement.sql)
+        return not (statement.cursor.changed_rows or block.wrote or block.has_written)
 
     def _catch_up(self) -> bool:
         """Replay the block on the cluster's latest data; False if it has been, or cannot be.

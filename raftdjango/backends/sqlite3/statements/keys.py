@@ -398,7 +398,7 @@ def behind_all(connection: DatabaseWrapper, table: str, column: str) -> int:
 
 def largest_local_key(raw: LockedConnection, table: str, column: str) -> int:
     """The largest key that a table has, or had with AUTOINCREMENT, as the snapshot knows."""
-    largest = _number(raw, f"SELECT max({_quote(column)}) FROM main.{_quote(table)}")
+    largest = largest_local_row(raw, table, column, INTEGER_MAX)
     try:
         return max(largest, _number(raw, f"SELECT {_COUNTER} WHERE name = ?", table), 0)
     except sqlite3.OperationalError:
@@ -410,7 +410,9 @@ def largest_local_key(raw: LockedConnection, table: str, column: str) -> int:
 def largest_local_row(raw: LockedConnection, table: str, column: str, up_to: int) -> int:
     """The largest key of a row, up to that one."""
     name, key = _quote(table), _quote(column)
-    return _number(raw, f"SELECT max({key}) FROM main.{name} WHERE {key} <= ?", up_to)
+    return _number(
+        raw, f"SELECT CAST(max({key}) AS INTEGER) FROM main.{name} WHERE {key} <= ?", up_to
+    )
 
 
 def set_local_counter(connection: DatabaseWrapper, table: str, last: int) -> None:

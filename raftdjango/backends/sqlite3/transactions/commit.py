@@ -230,6 +230,11 @@ def _conflict_message(verdict: Verdict) -> str:
             f"What this serializable transaction had read in {row_name(verdict.table, ()) or 'the database'} was "
             "changed by another transaction that came first. Nothing was written; run it again."
         )
+    if verdict.message == "keys":
+        return (
+            f"This transaction got no keys of {row_name(verdict.table, ())} from the cluster in time, and "
+            "another one has taken those that it chose. Nothing was written; run it again."
+        )
     if verdict.table:
         return (
             f"Another transaction changed {row_name(verdict.table, verdict.key)} first. "

@@ -97,6 +97,9 @@ def _children(operations: Operations, link: Link, old: Row, action: str) -> list
 
 def _places(child: Plan, link: Link) -> list[int]:
     names = [child.fold(column) for column in child.table.columns]
+    if generated := sorted(set(link.foreign_key.columns).difference(names)):
+        message = f'cannot UPDATE generated column "{generated[0]}"'
+        raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message))
     return [names.index(column) for column in link.foreign_key.columns]
 
 

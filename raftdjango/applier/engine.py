@@ -38,6 +38,7 @@ from raftdjango.applier.restoring import FileMissing, completed, copy_into, sett
 from raftdjango.applier.schema import Schema
 from raftdjango.applier.statements import run_statement
 from raftdjango.applier.tables import AppliedState
+from raftdjango.applier.time_zones import TimeZones
 from raftdjango.writeset import (
     BindIncarnation,
     ChangeMember,
@@ -96,6 +97,7 @@ class Applier:
         self._connection = connection
         self._nested = nested
         self._pinning = pinning or Pinning(connection, outside="real" if nested else "refused")
+        self._time_zones = None if nested else TimeZones(connection)
         self._schema = Schema(connection)
         self._operations = Operations(connection, self._schema, self._run_statement)
         self._cursor = connection.cursor()
@@ -337,6 +339,8 @@ class Applier:
                     f"Entry {entry.index} was to be applied where entry {following} belongs."
                 )
             done.append(self._apply_entry(entry, command, decided))
+        if self._time_zones is not None:
+            self._time_zones.check()
         self._write(group[-1][0])
         return done
 

@@ -174,7 +174,14 @@ class Operations:
         return not (plan.has_foreign_keys or plan.has_triggers)
 
     def _check_references(self, operations: Sequence[Operation]) -> None:
-        if violated := self.references.violation(self._cursor):
+        try:
+            violated = self.references.violation(self._cursor)
+        except sqlite3.Error as error:  # A generated column may fail when it is read.
+            if not is_same_everywhere(error) or is_too_long(error):
+                raise
+            message = message_of(error)
+            raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message)) from error
+        if violated:
             captured = any(isinstance(operation, _CAPTURED) for operation in operations)
             kind = VerdictKind.CONSTRAINT_CONFLICT if captured else VerdictKind.INTEGRITY_ERROR
             raise Rejected(Verdict(kind, table=violated.child, message=MESSAGE))

@@ -376,3 +376,21 @@ def test_cascades_that_come_back_to_where_they_began(replica):
     assert node.apply(BlindDelete(ring, ((2,),))).row_count == 1
     assert node.apply(BlindDelete(ring, ((4,),))).row_count == 1
     assert node.select("SELECT * FROM t") == [(5, None)]
+
+
+@pytest.mark.parametrize(
+    ("value", "action", "message"),
+    [("x", "", "malformed JSON"), ('{"p": 1}', "ON DELETE SET NULL", "generated column")],
+)
+def test_a_generated_foreign_key_that_fails_is_a_verdict(replica, value, action, message):
+    node = replica(
+        "CREATE TABLE up (id INTEGER PRIMARY KEY)",
+        "CREATE TABLE down (id INTEGER PRIMARY KEY, j)",
+        "INSERT INTO up VALUES (1)",
+        f"INSERT INTO down VALUES (1, '{value}')",
+        f"ALTER TABLE down ADD p AS (json_extract(j, '$.p')) REFERENCES up (id) {action}",
+    )
+    verdict = node.apply(BlindDelete(Table("up", ("id",), (0,)), ((1,),)))
+    assert verdict.kind is VerdictKind.OPERATIONAL_ERROR
+    assert message in verdict.message
+    assert node.select("SELECT * FROM up") == [(1,)]

@@ -195,6 +195,21 @@ class TestStaleViews(TransactionTestCase):
         with before_each("refresh", arrive):
             assert Booking.objects.filter(account=ada, amount__gt=0).delete()[0] == 1
 
+    def test_after_a_query_only_a_missing_key_is_worth_letting_others_write(self) -> None:
+        for mode, rows, refreshes in (
+            (None, Account.objects.filter(pk=0), [1]),
+            (None, Account.objects.filter(balance__lt=0), []),
+            ("IMMEDIATE", Account.objects.filter(pk=0), []),
+        ):
+            with (
+                mock.patch.object(connection, "transaction_mode", mode),
+                before_each("refresh", lambda call: None) as calls,
+                transaction.atomic(),
+            ):
+                Account.objects.count()
+                rows.update(balance=1)
+            assert calls == refreshes
+
     def test_a_block_without_errors_asks_for_no_refresh(self) -> None:
         with before_each("refresh", lambda call: None) as calls, transaction.atomic():
             Account.objects.create(name="ada")
@@ -351,6 +366,17 @@ class TestCommit(TransactionTestCase):
             again = Own.objects.create(name="ada", balance=2)
             Own.objects.filter(pk=again.pk).update(balance=None)
         assert raw("SELECT * FROM own") == [(again.pk, "ada", 9)]
+
+    def test_a_time_zone_that_no_node_has_fails_in_the_worker(self) -> None:
+        raw(
+            "CREATE INDEX nowhere ON backend_account"
+            " (django_datetime_cast_date(name, 'No/Where', 'UTC'))"
+        )
+        self.addCleanup(raw, "DROP INDEX nowhere")
+        for create in (Account.objects.create, transaction.atomic(Account.objects.create)):
+            with entries() as found, pytest.raises(OperationalError, match="function raised"):
+                create(name="2026-01-01 00:00:00")
+            assert not found
 
     def test_the_drivers_error_is_the_cause(self) -> None:
         Account.objects.create(name="ada")

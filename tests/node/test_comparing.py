@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -99,6 +101,22 @@ def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., Compa
         return compared
 
     return made
+
+
+def test_texts_that_are_no_utf8_are_compared() -> None:
+    def digests(text: str) -> Any:
+        with closing(sqlite3.connect(":memory:")) as connection:
+            connection.execute(f"CREATE TABLE t AS SELECT CAST(x'{text}' AS TEXT) AS v")
+            return comparing.digests_of(connection, lambda: None)
+
+    assert digests("ff") == digests("ff") != digests("fe")
+
+
+def test_a_comparison_that_failed_is_not_waited_for(node: Any) -> None:
+    n, closed = node(), sqlite3.connect(":memory:")
+    closed.close()
+    n.comparing._run(4, closed)
+    assert "comparison failed" in n.comparing.answer(CopyPart(compared=4)).refusal
 
 
 def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:

@@ -363,7 +363,7 @@ class _ByKey(_NowAsValue):
         quoted = replication.quoted(self.query.get_meta().db_table)
         if quoted is None or replication.has_triggers(quoted.source.name, in_reach=True):
             return None  # Triggers do what they do on this machine, once.
-        if quoted.spec.has_conflict_clause:
+        if quoted.spec.needs_executing:
             return None
         operation = read(quoted, sql, parameters)
         if operation is not None or replication.client.level() < WHERE_LEVEL:

@@ -18,6 +18,7 @@ import zlib
 from collections import Counter
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
@@ -74,6 +75,8 @@ class Comparing:
         self.equal_at = 0
         """The last entry at which the database was as the others'."""
         self._takes_copy = False
+        self._failed = 0, ""
+        """The last comparison that did, and why."""
         self._timer: asyncio.TimerHandle | None = None
         self._period = self._period_at(opened.applier.state.time_ms)
         opened.applier.on_compare = self._begin
@@ -111,6 +114,8 @@ class Comparing:
         if self._group.forming.is_left_out:
             return CopyPart(refusal="it waits to be let into the cluster")
         with self._lock:
+            if index == self._failed[0]:
+                return CopyPart(refusal=f"its comparison failed: {self._failed[1]}")
             if index not in self._known and (fault := self._group.applier_fault):
                 return CopyPart(refusal=f"it has stopped applying: {fault}")
             if index not in self._known and index >= self._opened.applier.state.applied_index:
@@ -171,6 +176,7 @@ class Comparing:
         except Exception as error:
             with self._lock:
                 self._known.pop(index, None)
+                self._failed = index, str(error)
             if not self._stop.is_set():
                 logger.warning("A comparison of %s failed: %s", self._opened.database, error)
             return
@@ -306,6 +312,8 @@ class Comparing:
 
 def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Digests:
     """A digest of each table, the product's own included, and of what is declared."""
+    # SQLite stores texts that are no UTF-8, too.
+    connection.text_factory = partial(str, encoding="utf-8", errors="backslashreplace")
     declared = connection.execute(
         "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
     ).fetchall()

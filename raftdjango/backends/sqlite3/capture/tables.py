@@ -15,6 +15,7 @@ from raftdjango.writeset.pinning import has_word
 if TYPE_CHECKING:
     import sqlite3
 _ACTION = re.compile(r"\bON\s+(UPDATE|DELETE)\b", re.IGNORECASE)
+_DATE_FUNCTION = re.compile(r"django_(date|time_)\w+\(", re.IGNORECASE)
 
 
 def quote(name: str) -> str:
@@ -43,8 +44,9 @@ class TableSpec:
     """Places of all columns that can make a row break a unique constraint."""
     has_odd_unique: bool = False
     """Whether there are such of expressions or of some rows."""
-    has_conflict_clause: bool = False
-    """Whether a constraint might have an ON CONFLICT of its own, which appliers override."""
+    needs_executing: bool = False
+    """Whether the worker has to execute its writes itself.  Appliers override a constraint's own ON CONFLICT,
+    and all of them would stop at a time zone that is unknown, or an index that its new rules have made wrong."""
     numeric: frozenset[int] = frozenset()
     """Places of the columns in which SQLite makes numbers of texts that look like some."""
     real: frozenset[int] = frozenset()
@@ -115,7 +117,7 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
         unique=unique,
         kept_unique=frozenset(range(len(columns)) if others else chain(key, *unique)),
         has_odd_unique=others,
-        has_conflict_clause=has_word(sql, "conflict"),
+        needs_executing=has_word(sql, "conflict") or _calls_date_functions(connection, name),
         numeric=frozenset(place for place, kind in enumerate(types) if _is_numeric(kind)),
         real=frozenset(place for place, kind in enumerate(types) if _is_real(kind)),
     )
@@ -136,6 +138,11 @@ def _changes_by_triggers(connection: sqlite3.Connection) -> bool:
         (CONDITION,),
     )
     return bool(found.fetchall())
+
+
+def _calls_date_functions(connection: sqlite3.Connection, name: str) -> bool:
+    found = connection.execute("SELECT sql FROM main.sqlite_master WHERE tbl_name = ?", (name,))
+    return any(_DATE_FUNCTION.search(sql or "") for (sql,) in found.fetchall())
 
 
 def _is_real(declared: str) -> bool:

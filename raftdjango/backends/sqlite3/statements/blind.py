@@ -46,6 +46,12 @@ BY_KEY = re.compile(
 
 
 @lru_cache(maxsize=1_000)
+def names_keys(sql: str) -> bool:
+    """Whether it is an UPDATE or DELETE that seems to name the keys of its rows."""
+    return BY_KEY.fullmatch(sql.partition(" RETURNING ")[0]) is not None
+
+
+@lru_cache(maxsize=1_000)
 def updated_by_key(sql: str) -> tuple[str, str]:
     """Table and column of an UPDATE that seems to name the keys of its rows; else nothing."""
     match = BY_KEY.fullmatch(sql)
@@ -134,7 +140,7 @@ def insert_shape(
         key = tuple(columns.index(place) for place in table.key)
     except ValueError:
         return None
-    if spec.has_conflict_clause or not constant_defaults(connection, table, columns):
+    if spec.needs_executing or not constant_defaults(connection, table, columns):
         return None
     numeric = tuple(at for at, place in enumerate(columns) if place in spec.numeric)
     return InsertShape(table, columns, key, may_lack_key, numeric)

@@ -21,6 +21,7 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3.capture import journal
 from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.backends.sqlite3.chunks import ComparingCursor
+from raftdjango.backends.sqlite3.statements.blind import names_keys
 from raftdjango.backends.sqlite3.statements.classify import (
     Kind,
     has_upsert,
@@ -322,7 +323,11 @@ class Statements:
     def _missed_its_row(self, statement: Statement) -> bool:
         """Whether a block's first write has changed no row: it may on the cluster's latest data."""
         block = self.transaction.block
-        return not (statement.cursor.changed_rows or block.wrote or block.has_written)
+        if statement.cursor.changed_rows or block.wrote or block.has_written:
+            return False
+        # Catching up lets others write, and what the block has read may not hold any more.
+        worth_it = names_keys(statement.sql) and not self.replication.is_immediate
+        return worth_it or not block.has_read
 
     def _catch_up(self) -> bool:
         """Replay the block on the cluster's latest data; False if it has been, or cannot be.

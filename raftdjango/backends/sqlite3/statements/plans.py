@@ -206,7 +206,7 @@ def _rules(capture: Capture, name: str) -> Rules | None:
     if spec.name != _unquoted(name) or spec.name.lower().startswith((PRODUCT_PREFIX, "sqlite")):
         return None
     project, connection = capture.project, capture.connection
-    if spec.has_odd_unique or spec.name.lower() in project.tables:
+    if spec.has_odd_unique or spec.needs_executing or spec.name.lower() in project.tables:
         return None
     if project.names_shadow is not None and project.names_shadow.search(name):
         return None

@@ -1,0 +1,56 @@
+"""Django's SQL functions for dates, which read time zones from this machine's files.
+
+Indexes, constraints and generated columns may call them.  SQLite reports every exception of a function as an
+error of the statement.  That would be this node's verdict, though the others have applied the entry.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+from zoneinfo import ZoneInfoNotFoundError
+
+from django.db.backends.sqlite3._functions import register  # type: ignore[import-untyped]
+
+from raftdjango.applier.faults import EnvironmentFault
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Callable
+
+
+class TimeZones:
+    """Notes where such a function fails because of this machine."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._errors: list[Exception] = []
+
+        def create(name: str, count: int, function: Callable[..., Any], **options: Any) -> None:
+            if name.startswith(("django_date", "django_time_")):
+                connection.create_function(name, count, _noting(function, self._errors), **options)
+
+        register(
+            SimpleNamespace(
+                create_function=create, create_aggregate=lambda *_: None, execute=connection.execute
+            )
+        )
+
+    def check(self) -> None:
+        """Raise `EnvironmentFault` if one has failed since the last call; before each COMMIT."""
+        if self._errors:
+            error = self._errors[0]
+            self._errors.clear()
+            raise EnvironmentFault(
+                f"A time zone that the schema names cannot be read here: {error}. Is tzdata installed?"
+            )
+
+
+def _noting(function: Callable[..., Any], errors: list[Exception]) -> Callable[..., Any]:
+    def call(*arguments: Any) -> Any:
+        try:
+            return function(*arguments)
+        except (OSError, ZoneInfoNotFoundError) as error:
+            errors.append(error)
+            raise
+
+    return call

@@ -1,0 +1,38 @@
+"""A time zone that one machine cannot read stops that node; it is no verdict."""
+
+from __future__ import annotations
+
+from unittest import mock
+from zoneinfo import ZoneInfoNotFoundError
+
+import pytest
+
+from raftdjango.applier import EnvironmentFault
+from raftdjango.writeset import Insert, Table, VerdictKind
+
+EVENT = Table("event", ("id", "at"), (0,))
+SCHEMA = (
+    "CREATE TABLE event (id INTEGER PRIMARY KEY, at)",
+    "CREATE INDEX by_day ON event (django_datetime_cast_date(at, 'Europe/Berlin', 'UTC'))",
+)
+
+
+@pytest.mark.parametrize("way", ["apply_batch", "apply_at_once"])
+@pytest.mark.parametrize("error", [ZoneInfoNotFoundError("Berlin"), OSError("Berlin")])
+def test_the_entry_is_applied_once_the_zone_can_be_read(replica, way, error):
+    node = replica(*SCHEMA)
+    node.apply(Insert(EVENT, (1, None)))
+    entries = node.entries([node.command(Insert(EVENT, (2, "2026-01-01 23:30:00")))])
+    apply = getattr(node.applier, way)
+    with (
+        mock.patch("zoneinfo.ZoneInfo", side_effect=error),
+        pytest.raises(EnvironmentFault, match=r"time zone.*Berlin"),
+    ):
+        apply(entries)
+    assert [each.verdict.kind for each in apply(entries)] == [VerdictKind.APPLIED]
+    assert node.select("SELECT id FROM event ORDER BY id") == [(1,), (2,)]
+
+
+def test_a_value_that_is_no_time_is_still_a_verdict(replica):
+    verdict = replica(*SCHEMA).apply(Insert(EVENT, (1, "2026-01-01")))
+    assert verdict.kind is VerdictKind.OPERATIONAL_ERROR

@@ -19,12 +19,13 @@ from raftdjango.applier.database import start_checkpoint
 from raftdjango.applier.database_file import DatabaseFile
 from raftdjango.applier.entries import Applied
 from raftdjango.applier.faults import (
+    SQL_ERRORS,
     EnvironmentFault,
     OutOfOrder,
     Rejected,
     VerificationFailed,
     environment_fault,
-    is_too_long,
+    is_same_everywhere,
     is_wrong_index,
 )
 from raftdjango.applier.foresight import foresee
@@ -193,7 +194,7 @@ class Applier:
         """Apply entries as `apply_batch` does, if that waits for nothing and is little work.
 
         None: it would, or is not; nothing was done, and `apply_batch` takes the same entries.
-        Rows that are too long for that turn out only on the way, and then all is undone.
+        Rows that are too long for that turn out only on the way.  At any error but a constraint's all is undone.
         No checkpoint is made meanwhile: every now and then `apply_batch` must be called for that.
         """
         group = light_group(entries, self._operations)
@@ -207,8 +208,8 @@ class Applier:
                 self._let_checkpoint(allowed=False)
                 self._switch_foreign_keys(on=False)
             return self._commit(group) if self._lock.try_begin() else None
-        except (sqlite3.Error, MemoryError) as error:
-            if is_too_long(error):
+        except (*SQL_ERRORS, MemoryError) as error:
+            if is_same_everywhere(error):
                 return None
             raise environment_fault(error, f"after entry {self._state.applied_index}") from error
         finally:
@@ -353,6 +354,8 @@ class Applier:
     def _abandon(self) -> None:
         """Nothing of the transaction in progress stays."""
         self._operations.forget_keys()
+        if self._time_zones is not None:
+            self._time_zones.forget()
         if not self._operations.bounded:  # Light entries leave the schema as it is.
             self._schema.forget()
         self._forget_pending()

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from raftdjango.applier.entries import Applied
     from raftdjango.writeset import Verdict
 
+SQL_ERRORS = (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError)
+"""What executing a statement may raise."""
 _SAME_EVERYWHERE = frozenset(
     {
         sqlite3.SQLITE_ERROR,

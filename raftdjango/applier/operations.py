@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import staging
 from raftdjango.applier.actions import check_restrictions, delete_with_actions, update_with_actions
-from raftdjango.applier.faults import Rejected, is_same_everywhere, is_too_long, message_of
+from raftdjango.applier.faults import SQL_ERRORS, Rejected, is_same_everywhere, message_of
 from raftdjango.applier.keys import check_unused, choose, highest_key, lease_used
 from raftdjango.applier.plans import InsertPlan, Plan
 from raftdjango.applier.references import MESSAGE, References, sort_key
@@ -88,7 +88,7 @@ class Operations:
         self._statements = False
         """Whether it has statements, behind which all leases are void."""
         self.bounded = False
-        """Values may be shorter for now than they ever may: what is too long gets no verdict."""
+        """Values may be shorter for now than they ever may, and rows are read only to learn their length."""
         self._methods: dict[type, Callable[..., None]] = {
             Insert: self._inserts,
             InsertStaged: self._insert_staged,
@@ -126,8 +126,8 @@ class Operations:
                 else:
                     method(first)
                 position = end
-            except (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError) as error:
-                if not is_same_everywhere(error) or (self.bounded and is_too_long(error)):
+            except SQL_ERRORS as error:
+                if not self._is_verdict(error):
                     raise
                 raise Rejected(_verdict(first, error)) from error
         for name in sorted(self._keys_chosen):
@@ -137,6 +137,12 @@ class Operations:
         if self.row_count or self.rows:
             return Verdict(VerdictKind.APPLIED, row_count=self.row_count, rows=tuple(self.rows))
         return _APPLIED
+
+    def _is_verdict(self, error: Exception) -> bool:
+        """Whether every node meets this error, also one whose applier is not `bounded`."""
+        if self.bounded:
+            return isinstance(error, sqlite3.IntegrityError)
+        return is_same_everywhere(error)
 
     def forget_keys(self) -> None:
         """Other rows have come, keys were leased, or something was undone: look them up again."""
@@ -177,7 +183,7 @@ class Operations:
         try:
             violated = self.references.violation(self._cursor)
         except sqlite3.Error as error:  # A generated column may fail when it is read.
-            if not is_same_everywhere(error) or is_too_long(error):
+            if not self._is_verdict(error):
                 raise
             message = message_of(error)
             raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message)) from error

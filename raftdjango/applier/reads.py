@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import Rejected, is_same_everywhere
+from raftdjango.applier.faults import SQL_ERRORS, Rejected, is_same_everywhere
 from raftdjango.writeset import Verdict, VerdictKind, rows_digest, storage_sql
 
 if TYPE_CHECKING:
+    import sqlite3
     from collections.abc import Iterable
 
     from raftdjango.applier.changes import Changes
@@ -45,7 +45,7 @@ def _gives_the_same(connection: sqlite3.Connection, query: Query) -> bool:
             cursor.execute(storage_sql(query.sql, query.columns), query.parameters)
             # One more than there were makes it another result, however many follow.
             rows = cursor.fetchmany(query.row_count + 1)
-        except (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError) as error:
+        except SQL_ERRORS as error:
             if is_same_everywhere(error):
                 return False
             raise

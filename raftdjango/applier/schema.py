@@ -6,7 +6,6 @@ Read from the database, never from models, and kept until the schema changes.
 from __future__ import annotations
 
 import re
-import sqlite3
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -18,6 +17,7 @@ from raftdjango.writeset.parts import EXACT_LEVEL
 from raftdjango.writeset.pinning import has_word
 
 if TYPE_CHECKING:
+    import sqlite3
     from collections.abc import Sequence
 
 ACTIONS = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})

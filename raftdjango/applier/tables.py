@@ -6,7 +6,6 @@ true of one node only: databases must be equal row for row at equal applied inde
 
 from __future__ import annotations
 
-import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.faults import EnvironmentFault
@@ -14,6 +13,7 @@ from raftdjango.writeset import LEVEL, Verdict, decode_verdict
 from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
+    import sqlite3
     from collections.abc import Iterator
 
 PREFIX = "raftdjango_"

@@ -35,11 +35,14 @@ class TimeZones:
             )
         )
 
+    def forget(self) -> None:
+        """The transaction in progress is given up."""
+        self._errors.clear()
+
     def check(self) -> None:
-        """Raise `EnvironmentFault` if one has failed since the last call; before each COMMIT."""
+        """Raise `EnvironmentFault` if one has failed in the transaction in progress."""
         if self._errors:
             error = self._errors[0]
-            self._errors.clear()
             raise EnvironmentFault(
                 f"A time zone that the schema names cannot be read here: {error}. Is tzdata installed?"
             )

@@ -223,3 +223,16 @@ def test_a_constraint_with_printf_is_left_to_the_thread(replica):
     entries = node.entries([node.command(Insert(table, (2, "x" * 25_000)))])
     (applied,) = node.applier.apply_at_once(entries) or node.applier.apply_batch(entries)
     assert applied.verdict.kind is VerdictKind.CONSTRAINT_CONFLICT
+
+
+def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
+    """Only the quick way reads it, to learn its length."""
+    node = replica(
+        "CREATE TABLE f (id INTEGER PRIMARY KEY, v)",
+        "INSERT INTO f VALUES (1, CAST(x'ff' AS TEXT))",
+    )
+    table = Table("f", ("id", "v"), (0,))
+    node.apply(Insert(table, (2, "a")))
+    entries = node.entries([node.command(BlindDelete(table, ((1,),)))])
+    (applied,) = node.applier.apply_at_once(entries) or node.applier.apply_batch(entries)
+    assert applied.verdict.kind is VerdictKind.APPLIED

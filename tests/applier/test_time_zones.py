@@ -17,19 +17,17 @@ SCHEMA = (
 )
 
 
-@pytest.mark.parametrize("way", ["apply_batch", "apply_at_once"])
 @pytest.mark.parametrize("error", [ZoneInfoNotFoundError("Berlin"), OSError("Berlin")])
-def test_the_entry_is_applied_once_the_zone_can_be_read(replica, way, error):
+def test_the_entry_is_applied_once_the_zone_can_be_read(replica, error):
     node = replica(*SCHEMA)
     node.apply(Insert(EVENT, (1, None)))
     entries = node.entries([node.command(Insert(EVENT, (2, "2026-01-01 23:30:00")))])
-    apply = getattr(node.applier, way)
-    with (
-        mock.patch("zoneinfo.ZoneInfo", side_effect=error),
-        pytest.raises(EnvironmentFault, match=r"time zone.*Berlin"),
-    ):
-        apply(entries)
-    assert [each.verdict.kind for each in apply(entries)] == [VerdictKind.APPLIED]
+    with mock.patch("zoneinfo.ZoneInfo", side_effect=error):
+        assert node.applier.apply_at_once(entries) is None
+        with pytest.raises(EnvironmentFault, match=r"time zone.*Berlin"):
+            node.applier.apply_batch(entries)
+    (applied,) = node.applier.apply_batch(entries)
+    assert applied.verdict.kind is VerdictKind.APPLIED
     assert node.select("SELECT id FROM event ORDER BY id") == [(1,), (2,)]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import sqlite3
+from contextlib import closing
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from django.test.utils import CaptureQueriesContext
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.tables import read_spec
 from raftdjango.backends.sqlite3.compiler import as_driver_returns
 from raftdjango.backends.sqlite3.statements import blind
@@ -314,3 +316,15 @@ def test_wrappers_and_the_query_log_see_every_statement(proposed: list[list[str]
         Place.objects.create(name="c")
     assert len(queries) == 1
     assert not any(kind.startswith("Blind") for kinds in proposed for kind in kinds)
+
+
+@pytest.mark.parametrize("action", ["", "ON DELETE CASCADE"])
+def test_a_parent_whose_action_reaches_a_date_function_is_executed(action):
+    with closing(open_database(":memory:")) as database:
+        database.executescript(
+            "CREATE TABLE up (id INTEGER PRIMARY KEY);"
+            f"CREATE TABLE down (id INTEGER PRIMARY KEY, at, up REFERENCES up {action});"
+            "CREATE INDEX by_day ON down (django_datetime_cast_date(at, 'Europe/Berlin', 'UTC'))"
+        )
+        assert read_spec(database, "down").needs_executing
+        assert read_spec(database, "up").needs_executing is bool(action)

@@ -16,6 +16,10 @@ if TYPE_CHECKING:
     import sqlite3
 _ACTION = re.compile(r"\bON\s+(UPDATE|DELETE)\b", re.IGNORECASE)
 _DATE_FUNCTION = re.compile(r"django_(date|time_)\w+\(", re.IGNORECASE)
+_ACTIONS_SQL = (
+    "SELECT 1 FROM pragma_foreign_key_list(?)"
+    " WHERE on_update != 'NO ACTION' OR on_delete != 'NO ACTION'"
+)
 
 
 def quote(name: str) -> str:
@@ -117,7 +121,7 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
         unique=unique,
         kept_unique=frozenset(range(len(columns)) if others else chain(key, *unique)),
         has_odd_unique=others,
-        needs_executing=has_word(sql, "conflict") or _calls_date_functions(connection, name),
+        needs_executing=has_word(sql, "conflict") or _reaches_date_functions(connection, name),
         numeric=frozenset(place for place, kind in enumerate(types) if _is_numeric(kind)),
         real=frozenset(place for place, kind in enumerate(types) if _is_real(kind)),
     )
@@ -140,9 +144,15 @@ def _changes_by_triggers(connection: sqlite3.Connection) -> bool:
     return bool(found.fetchall())
 
 
-def _calls_date_functions(connection: sqlite3.Connection, name: str) -> bool:
-    found = connection.execute("SELECT sql FROM main.sqlite_master WHERE tbl_name = ?", (name,))
-    return any(_DATE_FUNCTION.search(sql or "") for (sql,) in found.fetchall())
+def _reaches_date_functions(connection: sqlite3.Connection, name: str) -> bool:
+    """Whether the table calls one of Django's, or a table does that a foreign key's action may change."""
+    found = connection.execute(
+        "SELECT tbl_name, sql FROM main.sqlite_master WHERE sql LIKE '%django\\_%(%' ESCAPE '\\'"
+    ).fetchall()
+    calling = {table for table, sql in found if _DATE_FUNCTION.search(sql)}
+    return name in calling or any(
+        connection.execute(_ACTIONS_SQL, (table,)).fetchall() for table in calling
+    )
 
 
 def _is_real(declared: str) -> bool:

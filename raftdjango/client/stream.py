@@ -77,6 +77,7 @@ class Stream:
             self._wait_until(deadline)
             self._socket.sendall(len(data).to_bytes(HEADER_BYTES, "big") + data)
         except TimeoutError as error:
+            _raise_unless_sockets(error)
             raise ConnectionLost(
                 "the raftnode does not take the request", timed_out=True
             ) from error
@@ -118,6 +119,7 @@ class Stream:
             self._wait_until(deadline)
             data = self._socket.recv(count)
         except TimeoutError as error:
+            _raise_unless_sockets(error)
             raise ConnectionLost("the raftnode did not answer in time", timed_out=True) from error
         except OSError as error:
             raise ConnectionLost(str(error)) from error
@@ -132,6 +134,12 @@ class Stream:
         if steps != self._timeout_steps:
             self._timeout_steps = steps
             self._socket.settimeout(steps * TIMEOUT_STEP_S)
+
+
+def _raise_unless_sockets(error: TimeoutError) -> None:
+    """A signal handler that sets a time limit raises the same class, with another text."""
+    if error.args != ("timed out",):
+        raise error
 
 
 def _answer(frame: bytes) -> channel_pb2.Answer:

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -128,3 +129,10 @@ def test_each_call_waits_as_long_as_it_may(
         assert timeout <= wait_s + TIMEOUT_STEP_S
         assert timeout > wait_s / 2
     assert not waits
+
+
+@pytest.mark.parametrize("call", ["sendall", "recv"])
+def test_a_signal_handlers_timeout_is_not_the_sockets(stream: Stream, call: str) -> None:
+    broken = mock.Mock(**{f"{call}.side_effect": TimeoutError("the task took too long")})
+    with mock.patch.object(stream, "_socket", broken), pytest.raises(TimeoutError, match="task"):
+        ask(stream)

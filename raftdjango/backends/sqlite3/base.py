@@ -46,6 +46,9 @@ class ReplicatedDatabaseWrapperMixin:
     """Django's own, from `OPTIONS["init_command"]`."""
     _needs_rollback = False
     _asked_to_roll_back = False
+    _is_manual = False
+    """Whether the project has switched autocommit off itself, and not by `atomic()`."""
+    _is_block_open = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._chunk_pool = ChunkPool()
@@ -140,6 +143,7 @@ class ReplicatedDatabaseWrapperMixin:
             self.close()  # type: ignore[attr-defined]
 
     def _close(self) -> None:
+        self._is_block_open = False
         self.replication.detach()
         self._chunk_pool.close()
         super()._close()  # type: ignore[misc]
@@ -148,12 +152,15 @@ class ReplicatedDatabaseWrapperMixin:
 
     def _set_autocommit(self, autocommit: bool) -> None:  # noqa: FBT001 - Django's signature
         """The driver stays in autocommit always; transactions are begun in so many words."""
-        if autocommit:
-            # As stock SQLite does; nothing is open when `atomic` comes here.
+        was_manual, self._is_manual = self._is_manual, not autocommit
+        if autocommit and was_manual:
             with self.wrap_database_errors:  # type: ignore[attr-defined]
-                self.replication.commit()
+                self.replication.commit()  # As stock SQLite does.
+        elif autocommit and self._is_block_open:
+            self._rollback()  # A signal handler's exception has broken off the block's end.
 
     def _start_transaction_under_autocommit(self) -> None:
+        self._is_block_open = True
         self.replication.beginning = True
         try:
             super()._start_transaction_under_autocommit()  # type: ignore[misc]
@@ -164,11 +171,13 @@ class ReplicatedDatabaseWrapperMixin:
         if self.connection is not None:  # type: ignore[attr-defined]
             with debug_transaction(self, "COMMIT"), self.wrap_database_errors:  # type: ignore[attr-defined]
                 self.replication.commit()
+        self._is_block_open = False
 
     def _rollback(self) -> None:
         if self.connection is not None:  # type: ignore[attr-defined]
             with debug_transaction(self, "ROLLBACK"), self.wrap_database_errors:  # type: ignore[attr-defined]
                 self.replication.roll_back()
+        self._is_block_open = False
 
     @property
     def needs_rollback(self) -> bool:

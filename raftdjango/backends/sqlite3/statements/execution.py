@@ -612,6 +612,8 @@ class Statements:
         block.inserting = False
         try:
             self._is_committing = True
+            if self.transaction.state is State.IDLE:
+                return  # What still waits was proposed by a commit that was interrupted.
             if block.waiting and holds_up_others(self.replication.wrapper.alias):
                 self.rerun()
             if self.transaction.state is State.WRITING or block.waiting:

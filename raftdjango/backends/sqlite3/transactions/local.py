@@ -101,18 +101,22 @@ class LocalTransaction:
     def open(self, *, immediate: bool) -> None:
         """Open a transaction for the block, on the newest view."""
         self._taken_away = False
-        if immediate:
-            if self.block.interrupted_after_s >= self.write_lock.longest_s:
-                raise TransactionConflict(TOO_LONG.format(self.write_lock.longest_s))
-            self.write_lock.begin()
-            self._writing()
-        else:
-            if self.capture.has_wanted:
-                self.capture.renew()
-            with self.guard.unlocked():
-                self.connection.rows("BEGIN")
-            self.state = State.READING
-        self.guard.transaction_open = True
+        if immediate and self.block.interrupted_after_s >= self.write_lock.longest_s:
+            raise TransactionConflict(TOO_LONG.format(self.write_lock.longest_s))
+        try:
+            if immediate:
+                self.write_lock.begin()
+                self._writing()
+            else:
+                if self.capture.has_wanted:
+                    self.capture.renew()
+                with self.guard.unlocked():
+                    self.connection.rows("BEGIN")
+                self.state = State.READING
+            self.guard.transaction_open = True
+        except BaseException:
+            self.close()  # Until the watchdog knows of the lock, nothing else would give it back.
+            raise
 
     def close(self) -> None:
         """Roll the transaction back and give the lock back; the block may go on in another one."""

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 from uuid import uuid4
 
 import pytest
@@ -14,6 +15,7 @@ from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
+from raftdjango.exceptions import TransactionConflict
 from raftdjango.testing.consensus import Consensus, InProcessClient
 from raftdjango.writeset import Claimed
 from tests.backend.helpers import elsewhere, entries, together
@@ -228,6 +230,23 @@ class TestClaims(TransactionTestCase):
 
         gone = self.together(delete)
         assert [sum(each) for each in zip(*gone, strict=True)] == [1] * ROUNDS
+
+    def test_another_row_that_appears_is_a_conflict_also_after_a_second_replay(self) -> None:
+        """`make workloads`, seed 2641: the INSERT waited for its lock, then gave way to the applier."""
+        statements = connection.replication.statements
+        rerun = statements.rerun
+
+        def twice(**options: bool) -> None:
+            rerun(**options)
+            rerun(**options)
+
+        with pytest.raises(TransactionConflict), transaction.atomic():
+            assert not Account.objects.filter(name="eve").exists()
+            assert not Account.objects.filter(name="fay").exists()
+            elsewhere(lambda: Account.objects.create(name="eve"))
+            with mock.patch.object(statements, "rerun", twice):
+                Account.objects.create(name="fay")
+        assert not Account.objects.filter(name="fay").exists()
 
     def test_a_row_that_appears_is_seen_from_then_on(self) -> None:
         """The block had looked for it in vain, and runs into it."""

@@ -73,7 +73,7 @@ class Block:
     """The statement under way inserts rows."""
     appeared: dict[int, TransactionConflict] = field(default_factory=dict)
     """Steps whose query had found nothing and finds something now, for as long as it is not clear whether
-    the statement under way runs into that."""
+    the statement under way runs into that.  They outlast further replays, which look only for later changes."""
     failed: bool = False
     """Its code was told of a constraint that failed, and went on."""
     keys_chosen: dict[str, int] = field(default_factory=dict)
@@ -110,7 +110,6 @@ class Block:
         """Forget what the last run left behind."""
         self.has_written |= self.wrote
         self.wrote = self.schema_changed = False
-        self.appeared.clear()
         self.savepoints.clear()
         self.marks.clear()
         self.forget_waiting()

@@ -58,6 +58,8 @@ class OwnWrites(Workload):
             raise TimeoutError(body)
         if response.status != 200:
             raise AssertionError(f"{response.status}: {body[:500]}")
+        if not body:
+            raise TimeoutError("the site was killed between its headers and its body")
         return int(body)
 
     def _remember(self, client: Client, response: http.client.HTTPResponse) -> None:

@@ -96,6 +96,14 @@ class TestOneEntry(TransactionTestCase):
         assert names() == ["ada", "bob"]
         assert len(found) == 1
 
+    def test_switching_autocommit_on_commits_as_on_stock_sqlite(self) -> None:
+        transaction.set_autocommit(False)
+        try:
+            Account.objects.create(name="ada")
+        finally:
+            transaction.set_autocommit(True)
+        assert elsewhere(names) == ["ada"]
+
     def test_closing_the_connection_in_a_block_loses_the_block(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="ada")

@@ -172,18 +172,25 @@ def test_the_first_machine_takes_a_copy_from_members_that_its_settings_lack(tmp_
     on_machines(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("unapplied", [0, 1])
-def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, unapplied):
-    """The node goes on applying entries while the copy comes.  Those behind may never be committed."""
-    fetch, install = Taking.fetch, Taking.install
-    is_here, go_on, installed = threading.Event(), threading.Event(), []
-    database = tmp_path / "n2" / "db.sqlite3"
+def held_fetch():
+    """A `Taking.fetch` that says when its copy is here, and then waits to be told to go on."""
+    fetch, is_here, go_on = Taking.fetch, threading.Event(), threading.Event()
 
     def slow_fetch(self):
         fetched = fetch(self)
         is_here.set()
         assert go_on.wait(60)
         return fetched
+
+    return slow_fetch, is_here, go_on
+
+
+@pytest.mark.parametrize("unapplied", [0, 1])
+def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, unapplied):
+    """The node goes on applying entries while the copy comes.  Those behind may never be committed."""
+    install, installed = Taking.install, []
+    slow_fetch, is_here, go_on = held_fetch()
+    database = tmp_path / "n2" / "db.sqlite3"
 
     def noted_install(self, shown):
         before, index = dump(database), applied_index(database)
@@ -210,15 +217,9 @@ def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, u
 
 def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path, monkeypatch):
     """The restore's file is gone once the node has applied it, so the copy cannot catch up."""
-    fetch, install = Taking.fetch, Taking.install
-    is_here, go_on, steps = threading.Event(), threading.Event(), []
+    install, steps = Taking.install, []
+    slow_fetch, is_here, go_on = held_fetch()
     database, digest = tmp_path / "n2" / "db.sqlite3", b"d" * 32
-
-    def slow_fetch(self):
-        fetched = fetch(self)
-        is_here.set()
-        assert go_on.wait(60)
-        return fetched
 
     def noted_install(self, shown):
         install(self, shown)

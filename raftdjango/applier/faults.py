@@ -81,7 +81,7 @@ def is_same_everywhere(error: Exception) -> bool:
 
 
 def is_too_long(error: Exception) -> bool:
-    """Did SQLite meet a value or a row beyond its limit?"""
+    """Did SQLite meet a value or a row beyond its limit?  Kept for programs of earlier releases."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_TOOBIG
 
 

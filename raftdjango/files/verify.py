@@ -97,9 +97,8 @@ def resync(alias: str, *, timeout_s: float, patience_s: float) -> int:
         if status["ready"]:
             if status.get("from_copy", True):
                 return int(status["applied_index"])
-            begin_resync(
-                alias, timeout_s=timeout_s
-            )  # The raftnode was restarted, and has forgotten.
+            # The raftnode was restarted, and has forgotten.
+            begin_resync(alias, timeout_s=timeout_s)
         reason = status["not_ready_reason"]
     raise CommandRefused(
         gettext(

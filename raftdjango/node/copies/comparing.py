@@ -76,7 +76,7 @@ class Comparing:
         """The last entry at which the database was as the others'."""
         self._takes_copy = False
         self._failed = 0, ""
-        """The last comparison that did, and why."""
+        """The index of the last comparison that failed, and why."""
         self._timer: asyncio.TimerHandle | None = None
         self._period = self._period_at(opened.applier.state.time_ms)
         opened.applier.on_compare = self._begin

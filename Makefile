@@ -10,7 +10,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
 
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-stop demo-clean test test-fast test-slow test-newer test-django test-django-live test-third-party check \
-        docs proto soak soak-nodes workloads two-hours mutants coverage bench bench-core clean
+        docs proto soak soak-nodes workloads sites two-hours mutants coverage bench bench-core clean
 
 help: ## Show this
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -53,6 +53,7 @@ test: $(VENV)/.dev ## Everything: unit, simulation, real clusters, browser, Djan
 	$(BIN)/python -m tests.django_suite --unverified backends basic bulk_create get_or_create transactions update
 	$(BIN)/python -m tests.django_suite --live brief
 	$(BIN)/python -m tests.third_party brief
+	$(BIN)/python -m tests.sites brief
 	$(BIN)/python -m tests.tasks.two_hours --minutes 25 --between-s 4
 
 test-fast: $(VENV)/.dev ## Without real clusters, browser and Django's suite
@@ -100,6 +101,9 @@ soak-nodes: $(VENV)/.dev ## Whole raftnodes, simulated on SEEDS=10000 seeds
 
 workloads: $(VENV)/.dev ## Clients on a real cluster with faults, their histories judged (ARGS="--seconds 600 --seed 7")
 	$(BIN)/python -m tests.workloads $(ARGS)
+
+sites: $(VENV)/.dev ## Wagtail, django-mptt and Oscar with six users, on one file and on three nodes (ARGS=brief)
+	$(BIN)/python -m tests.sites $(ARGS)
 
 two-hours: $(VENV)/.dev ## Two hours of periodic tasks in two minutes, with kills; counts missed and doubled ones (ARGS="--seed 7")
 	$(BIN)/python -m tests.tasks.two_hours $(ARGS)

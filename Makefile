@@ -105,6 +105,9 @@ workloads: $(VENV)/.dev ## Clients on a real cluster with faults, their historie
 sites: $(VENV)/.dev ## Wagtail, django-mptt and Oscar with six users, on one file and on three nodes (ARGS=brief)
 	$(BIN)/python -m tests.sites $(ARGS)
 
+oracle: $(VENV)/.dev ## Random programs on a real cluster with faults, compared with stock SQLite (ARGS="--seconds 3600 --seed 7")
+	$(BIN)/python -m tests.oracle $(ARGS)
+
 two-hours: $(VENV)/.dev ## Two hours of periodic tasks in two minutes, with kills; counts missed and doubled ones (ARGS="--seed 7")
 	$(BIN)/python -m tests.tasks.two_hours $(ARGS)
 

@@ -1,0 +1,50 @@
+"""The rows and the schema of the programs' tables, in a form that can be compared."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator
+
+Contents = dict[str, Counter[str]]
+UNTOLD = ("oracle_event", "oracle_audit", "oracle_book_tags")
+"""Programs are not told all keys of these tables, so the judge cannot give them."""
+
+
+def contents(database: sqlite3.Connection, *, all_keys: bool) -> Contents:
+    # The backend adds a condition to the SQL of triggers. Shadow tables only show a layout.
+    queries = {
+        "schema": "SELECT type, name, iif(type = 'trigger', '', sql) FROM sqlite_master "
+        "WHERE tbl_name GLOB 'oracle_*'",
+        "oracle_text": "SELECT rowid, body FROM oracle_text",
+        "oracle_stamp": "SELECT id, at IS NULL FROM oracle_stamp",
+    }
+    for table in ("oracle_text", "oracle_search"):
+        database.execute(
+            f"CREATE VIRTUAL TABLE temp.words_{table} USING fts5vocab(main, {table}, instance)"
+        )
+        queries[f"index of {table}"] = f"SELECT * FROM words_{table}"
+    for (table,) in database.execute(
+        "SELECT name FROM pragma_table_list WHERE type = 'table' AND name GLOB 'oracle_*'"
+    ).fetchall():
+        # A unary plus keeps Django's converters away, and so shows what is stored.
+        names = database.execute("SELECT name FROM pragma_table_xinfo(?)", [table]).fetchall()
+        shown = [
+            f'+"{name}"' for (name,) in names if all_keys or name != "id" or table not in UNTOLD
+        ]
+        queries.setdefault(table, f"SELECT {', '.join(shown)} FROM {table}")
+    if all_keys:
+        queries["sequences"] = "SELECT * FROM sqlite_sequence WHERE name GLOB 'oracle_*' AND seq"
+    found = {name: Counter(map(ascii, database.execute(sql))) for name, sql in queries.items()}
+    for table in ("oracle_text", "oracle_search"):
+        database.execute(f"DROP TABLE temp.words_{table}")
+    return found
+
+
+def differences(cluster: Contents, stock: Contents) -> Iterator[str]:
+    for name in sorted(cluster.keys() | stock.keys()):
+        ours, theirs = cluster.get(name, Counter()), stock.get(name, Counter())
+        for where, more in (("the cluster", ours - theirs), ("stock SQLite", theirs - ours)):
+            if more:
+                shown = ", ".join(row[:200] for row in list(more)[:5])
+                yield f"{name}: only {where} has {more.total()} rows: {shown}"

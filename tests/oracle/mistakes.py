@@ -1,0 +1,29 @@
+"""Mistakes that a worker can be told to make, to show that the oracle notices them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from raftdjango.backends.sqlite3.transactions import commit, script
+from raftdjango.writeset import WriteSet
+
+
+def no_reads() -> None:
+    """A write-set does not say which state it was made on."""
+    encode = commit.encode_command
+
+    def without_reads(command: Any, **options: Any) -> bytes:
+        if isinstance(command.body, WriteSet):
+            command = replace(command, body=replace(command.body, reads=None))
+        return encode(command, **options)
+
+    commit.encode_command = without_reads
+
+
+def careless_replay() -> None:
+    """A replay does not compare its answers with those that the program got."""
+    script.Answer.holds = lambda self, now: True
+
+
+MISTAKES = {"no-reads": no_reads, "careless-replay": careless_replay}

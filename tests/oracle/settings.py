@@ -1,0 +1,20 @@
+"""Settings of a node of the oracle; without `CLUSTER_NODE`, those of the judge on stock SQLite."""
+
+from __future__ import annotations
+
+import json
+import os
+
+SECRET_KEY = "tests"
+USE_TZ = True
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+
+if _node := json.loads(os.environ.get("CLUSTER_NODE", "{}")):
+    INSTALLED_APPS = ["rest_framework", "raftdjango", "tests.oracle"]
+    DATABASES = {"default": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _node["database"]}}
+    RAFTDJANGO = _node["raftdjango"]
+    SCRIPTS = "tests.oracle.client"
+else:
+    INSTALLED_APPS = ["tests.oracle"]
+    DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+    SCRIPTS = "tests.oracle.judge"

@@ -1,13 +1,17 @@
-"""Fixtures: a running, migrated cluster, for a test or for all of a module."""
+"""Fixtures: a running, migrated cluster or a site, for a test or for all of a module."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.harness import Cluster
+from tests.cluster.sites import Site
+
+_cases = itertools.count(1)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -59,3 +63,49 @@ def shared(running: Cluster) -> Iterator[Cluster]:
     yield running
     running.assert_equal()
     running.dismiss_workers()
+
+
+@pytest.fixture(scope="module")
+def running_site(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Site]:
+    """One site serves all tests of a module, whose `SETTINGS` it has."""
+    settings = getattr(request.module, "SETTINGS", {})
+    cluster = Cluster(tmp_path_factory.mktemp("site"), COMMIT_TIMEOUT_S=30, **settings)
+    cluster.django_settings = "tests.cluster.project.ordinary"
+    try:
+        cluster.start()
+        cluster.worker(cluster.leader()).call("migrate")
+        cluster.dismiss_workers()  # A process that has migrated is no ordinary one.
+        yield Site(cluster)
+        cluster.assert_quiet_logs()
+    finally:
+        cluster.close()
+
+
+@pytest.fixture
+def site(request: pytest.FixtureRequest, running_site: Site) -> Iterator[Site]:
+    """All databases are equal in the end."""
+    failed = request.session.testsfailed
+    yield running_site
+    if request.session.testsfailed > failed:
+        running_site.dismiss_workers()  # They may still be at it, and would answer the next test.
+    running_site.cluster.assert_equal()
+
+
+@pytest.fixture
+def case() -> str:
+    """The names of a test's rows begin with this."""
+    return f"case{next(_cases):03}"
+
+
+@pytest.fixture
+def traffic(site: Site, case: str) -> Iterator[None]:
+    """A process on the leader's machine creates ten rows a second, and none of them fails."""
+    stop = site.folder / f"{case} stops"
+    writer = site.worker(2, number=-1).begin("traffic", str(stop), f"{case} traffic")
+    yield
+    stop.touch()
+    written = writer.result()
+    assert written["created"]
+    assert not written["errors"]

@@ -8,31 +8,22 @@ from typing import Any
 
 from django.db.models import F
 
-from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import atomic_retry
 from tests.cluster.project.models import Account, Item
 
 
-def long_block(name: str, seconds: float, options: dict[str, Any]) -> dict[str, Any]:
-    """A block that reads, writes, dawdles and writes again; how often it ran, and what it lost to."""
-    defeats: list[str] = []
-    runs = 0
+def long_block(name: str, seconds: float, exclusive_after: int | None) -> None:
+    """Run a block that reads, writes, dawdles and writes again, without a second attempt."""
 
+    @atomic_retry(attempts=1, exclusive_after=exclusive_after)
     def book() -> None:
-        nonlocal runs
-        runs += 1
-        try:
-            account = Account.objects.select_for_update().get(name=name)
-            account.balance += 1
-            account.save()
-            time.sleep(seconds)
-            Account.objects.filter(pk=account.pk).update(balance=F("balance") + 1)
-        except TransactionConflict as conflict:
-            defeats.append(str(conflict))
-            raise
+        account = Account.objects.get(name=name)
+        account.balance += 1
+        account.save()
+        time.sleep(seconds)
+        Account.objects.filter(pk=account.pk).update(balance=F("balance") + 1)
 
-    atomic_retry(**options)(book)()
-    return {"runs": runs, "defeats": defeats}
+    book()
 
 
 def write_steadily_until(stop_file: str, prefix: str) -> dict[str, Any]:
@@ -51,25 +42,7 @@ def create_account(name: str) -> int:
     return Account.objects.create(name=name).pk
 
 
-def add_to_account(name: str, amount: int) -> None:
-    Account.objects.filter(name=name).update(balance=F("balance") + amount)
-
-
 def count_up(name: str, times: int) -> None:
     """Add one to a shared row, so many times."""
     for _ in range(times):
         Item.objects.filter(name=name).update(value=F("value") + 1)
-
-
-def dawdle_in_turn(started_file: str, name: str) -> None:
-    """A block in an exclusive turn that others have changed meanwhile, because it took too long."""
-
-    @atomic_retry(attempts=1, exclusive_after=0)
-    def block() -> None:
-        account = Account.objects.select_for_update().get(name=name)
-        Path(started_file).touch()
-        time.sleep(0.5)  # stopped meanwhile
-        account.balance += 1
-        account.save()
-
-    block()

@@ -137,6 +137,11 @@ class Worker:
         """Run a script to its end."""
         return self.begin(script, *arguments).result(timeout_s)
 
+    @property
+    def has_answered(self) -> bool:
+        """Whether `result()` would return at once."""
+        return not self._answers.empty()
+
     def signal(self, number: int) -> None:
         self.process.send_signal(number)
 

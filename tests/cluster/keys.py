@@ -87,11 +87,6 @@ def highest_key() -> int:
     return Item.objects.order_by("-pk").values_list("pk", flat=True).first() or 0
 
 
-def split_at(key: int) -> list[int]:
-    """How many rows have keys before this one, and how many from it on."""
-    return [Item.objects.filter(pk__lt=key).count(), Item.objects.filter(pk__gte=key).count()]
-
-
 class Life:
     """One worker's random doings with the keys of one table."""
 

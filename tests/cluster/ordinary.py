@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from django.contrib.sessions.models import Session
-from django.db import DatabaseError, transaction
+from django.db import connection, models, transaction
 from django.db.models import F
 from django.http import HttpRequest, HttpResponse
 from django.test import Client
@@ -23,8 +23,10 @@ from django.utils import timezone
 
 from raftdjango.consistency import linearizable
 from raftdjango.transaction import atomic_retry
+from tests.cluster.holding import *  # noqa: F403
 from tests.cluster.hot_clients import *  # noqa: F403
 from tests.cluster.project.models import Account, Item, Tag
+from tests.cluster.racing import *  # noqa: F403
 from tests.cluster.scripts import *  # noqa: F403
 
 MEET_S_MAX = 150.0
@@ -184,6 +186,36 @@ def import_rows(case: str, rows: int) -> None:
             item.save()
 
 
+def update_regardless(case: str, n: int) -> list[str]:
+    """Run a block on a new connection that goes on after every error, and return the errors.
+
+    Twice it is idle for about `LOCK_YIELD_MS`, so that it loses the lock just as it goes on.
+    """
+    errors = []
+    connection.close()
+    with transaction.atomic():
+        Item.objects.create(name=f"{case} round {n}")
+        for place, item in enumerate(Item.objects.filter(name__startswith=f"{case}-")):
+            time.sleep(0.196 + n * 0.002 if place in {5, 15} else 0.002)
+            try:
+                Item.objects.filter(name=item.name).update(value=F("value") + 1)
+            except Exception as error:
+                errors.append(repr(error))
+    return errors
+
+
+def change_schema(times: int) -> None:
+    """Make and undo changes that running code can live with, as migrations do."""
+    field = models.IntegerField(null=True)
+    field.set_attributes_from_name("more")
+    index = models.Index(fields=["balance"], name="by_balance")
+    steps = [("add_field", Item, field), ("add_index", Account, index), ("add_field", Tag, field)]
+    steps += [(step.replace("add", "remove"), model, what) for step, model, what in steps]
+    for step, model, what in steps * times:
+        with connection.schema_editor() as editor:
+            getattr(editor, step)(model, what)
+
+
 # -- actions: the same new row --------------------------------------------------------------------
 
 
@@ -261,6 +293,11 @@ def clear_tags(case: str, n: int) -> None:
 # -- actions: rows that others have ---------------------------------------------------------------
 
 
+def next_job(case: str) -> str:
+    jobs = Item.objects.filter(name__startswith=f"{case}-", value=0).order_by("name")
+    return jobs.select_for_update(skip_locked=True)[0].name
+
+
 def take_next(case: str, _: int) -> str | None:
     """The next job of a queue; None where there is none that another worker does not have."""
     with transaction.atomic():
@@ -272,30 +309,29 @@ def take_next(case: str, _: int) -> str | None:
     return None
 
 
-def hold(name: str, held_file: str, done_file: str) -> None:
-    """Have a row until a file appears, then change it."""
+def try_to_take(name: str) -> int:
+    """Lock an account unless another has it, and return its balance."""
     with transaction.atomic():
-        account = Account.objects.select_for_update().get(name=name)
-        Path(held_file).touch()
-        deadline = time.monotonic() + MEET_S_MAX
-        while not Path(done_file).exists() and time.monotonic() < deadline:
-            time.sleep(0.002)
-        account.balance -= 1
-        account.save()
+        return read_for_update(name, {"nowait": True})
 
 
-def try_to_take(name: str) -> str:
-    """Take a row, unless another has it; why it was not to be had."""
-    try:
-        with transaction.atomic():
-            Account.objects.select_for_update(nowait=True).get(name=name)
-    except DatabaseError as error:
-        return str(error)
-    return ""
+def read_for_update(name: str, how: dict[str, bool] | None = None) -> int:
+    return Account.objects.select_for_update(**how or {}).get(name=name).balance
 
 
-def read_for_update(name: str) -> int:
-    return Account.objects.select_for_update().get(name=name).balance
+def take_one_bare(case: str, key: int) -> None:
+    Account.objects.filter(pk=key).update(balance=F("balance") - 1)
+
+
+def take_one_by_key(case: str, key: int) -> None:
+    with transaction.atomic():
+        take_one_bare(case, key)
+
+
+def take_one_with_a_lock(case: str, key: int) -> None:
+    with transaction.atomic():
+        Item.objects.select_for_update().get(name=f"{case} other")
+        take_one_bare(case, key)
 
 
 # -- the site -------------------------------------------------------------------------------------
@@ -324,7 +360,32 @@ def order(request: HttpRequest, name: str) -> HttpResponse:
     return HttpResponse(name)
 
 
-urlpatterns = [path(f"{view.__name__}/<str:name>", view) for view in (count, count_by_hand, order)]
+def show(request: HttpRequest, name: str) -> HttpResponse:
+    return HttpResponse(headers={"Balance": balance(name)})
+
+
+def buy(request: HttpRequest, name: str) -> HttpResponse:
+    Item.objects.create(name=request.GET["item"])
+    return count_by_hand(request, name)
+
+
+urlpatterns = [
+    path(f"{view.__name__}/<str:name>", view) for view in (count, count_by_hand, order, show, buy)
+]
+
+
+def shown(method: str, name: str) -> int:
+    return int(Client().generic(method, f"/show/{name}").headers["Balance"])
+
+
+def serve_until(stop_file: str, name: str, prefix: str) -> int:
+    """Serve pages and purchases until a file appears, and return the number of purchases."""
+    client, bought = Client(), 0
+    while not bought or not Path(stop_file).exists():
+        shown("GET", name)
+        client.generic(["POST", "GET"][bought % 2], f"/buy/{name}?item={prefix}-{bought}")
+        bought += 1
+    return bought
 
 
 def get_count(case: str, _: int) -> int:

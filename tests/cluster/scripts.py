@@ -22,6 +22,7 @@ from tests.cluster.first_day import *  # noqa: F403
 from tests.cluster.keys import *  # noqa: F403
 from tests.cluster.project.models import Account, Item, Note, Tag
 from tests.cluster.reading import *  # noqa: F403
+from tests.cluster.upgrading import *  # noqa: F403
 
 
 def migrate() -> None:
@@ -175,7 +176,7 @@ def toured(prefix: str) -> dict[str, Any]:
 
 
 def four_tables(name: str) -> list[int]:
-    """A block that needs keys of one table after the other; the keys."""
+    """Create rows in four tables in one block, and return their keys."""
     with transaction.atomic():
         account = Account.objects.create(name=name)
         tag = Tag.objects.create(name=name)
@@ -183,13 +184,6 @@ def four_tables(name: str) -> list[int]:
         item = Item.objects.create(name=name)
         account.tags.add(tag)
     return [account.pk, tag.pk, note.pk, item.pk]
-
-
-def many_after_one(name: str, rows: int) -> None:
-    """A block that needs more keys than have been leased, when it has written already."""
-    with transaction.atomic():
-        account = Account.objects.create(name=name)
-        Note.objects.bulk_create(Note(account=account, text=str(n)) for n in range(rows))
 
 
 def get_or_create(name: str) -> list[Any]:

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from raftdjango.writeset import LEVEL
-from tests.cluster.harness import Cluster, wait_until
+from tests.cluster.harness import Cluster, Worker, wait_until
+from tests.cluster.sites import PATIENT
 
 SINGLE, BLOCK = "given", "given_in_blocks"
 
@@ -15,7 +16,7 @@ SINGLE, BLOCK = "given", "given_in_blocks"
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes of one release for all tests here."""
-    cluster = Cluster(tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30)
+    cluster = Cluster(tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30, **PATIENT)
     try:
         cluster.start()
         cluster.leader()
@@ -28,6 +29,12 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.close()
 
 
+@pytest.fixture(scope="module")
+def workers(running: Cluster) -> dict[str, list[Worker]]:
+    """Each machine has two writers and a reader."""
+    return {name: [running.worker(name) for _ in range(3)] for name in running.names}
+
+
 def test_migrations_give_the_keys_of_stock_django(running: Cluster) -> None:
     """Fixtures that were made there name them."""
     for keys in running.worker("n2").call("keys_of_migrations"):
@@ -35,19 +42,15 @@ def test_migrations_give_the_keys_of_stock_django(running: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("machines", "ways"),
-    [
-        (("n1", "n2"), (SINGLE, SINGLE)),
-        (("n1", "n1"), (SINGLE, SINGLE)),
-        (("n1", "n1"), (BLOCK, BLOCK)),
-        (("n1", "n1"), (SINGLE, BLOCK)),
-    ],
-    ids=["two machines", "one machine", "blocks of one machine", "blocks and single rows"],
+    "ways", [(SINGLE, SINGLE), (BLOCK, BLOCK), (SINGLE, BLOCK)], ids=" and ".join
 )
+@pytest.mark.parametrize("machines", [("n1", "n1"), ("n1", "n2")], ids=" and ".join)
 def test_processes_that_create_by_turns(
-    running: Cluster, machines: tuple[str, str], ways: tuple[str, str]
+    workers: dict[str, list[Worker]], machines: tuple[str, str], ways: tuple[str, str]
 ) -> None:
-    reader, *writers = [running.worker(name) for name in (machines[0], *machines)]
+    reader = workers[machines[0]][2]
+    writers = [workers[machine][number] for number, machine in enumerate(machines)]
+    reader.call("read_value", "", "linearizable")
     name = " ".join([*machines, *ways])
     last = reader.call("highest_key")
     seen: list[str] = []
@@ -66,12 +69,16 @@ def test_processes_that_create_by_turns(
     assert seen == [f"{name} {turn}-0" for turn in range(20)]
 
 
-def test_single_rows_of_all_machines_at_once(running: Cluster) -> None:
-    reader = running.worker("n1")
-    writers = [running.worker(name) for name in running.names for _ in range(2)]
-    reader.begin("follow", reader.call("highest_key"), 6 * 50)
-    for number, writer in enumerate(writers):
-        writer.begin(SINGLE, f"at once {number}", 50)
-    for writer in writers:
-        writer.result()
-    assert reader.result() == 6 * 50
+def test_blocks_and_single_rows_of_all_machines_at_once(workers: dict[str, list[Worker]]) -> None:
+    reader, rows = workers["n1"][2], 30
+    reader.call("read_value", "", "linearizable")
+    last = reader.call("highest_key")
+    reader.begin("follow", last, 6 * rows)
+    writers = [
+        writer.begin(way, f"at once {name} {way}", rows)
+        for name, three in workers.items()
+        for writer, way in zip(three, (SINGLE, BLOCK), strict=False)
+    ]
+    keys = sorted(key for writer in writers for key in writer.result())
+    assert keys == list(range(last + 1, last + 1 + 6 * rows))
+    assert reader.result() == 6 * rows

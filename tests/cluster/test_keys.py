@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from raftdjango.node.limits import KEY_LEASE_COUNT_MAX
 from tests.cluster.harness import Cluster, Worker, WorkerError
 
 HIGH = 10_000_000
@@ -37,10 +36,8 @@ def shared(running: Cluster, workers: list[Worker]) -> Iterator[Cluster]:
 
 @pytest.fixture
 def six(shared: Cluster, workers: list[Worker]) -> list[Worker]:
-    """Each of them with a block of keys at hand that lies above `HIGH`."""
+    """Each of them has been given keys above `HIGH`."""
     workers[0].call("create_with_key", HIGH, "high")
-    shared.assert_equal()
-    workers[0].call("execute", "REINDEX project_item")  # No block from before is left.
     shared.assert_equal()
     for number, worker in enumerate(workers):
         assert min(worker.call("given", f"{number} before", 3)) > HIGH
@@ -72,7 +69,7 @@ def test_a_sequence_that_one_process_resets_begins_anew_in_all(
     six[0].call("execute", sql)
     shared.assert_equal()
     keys = give(six, "after") + give(six, "later")
-    assert max(keys) < HIGH, "of a block from before"
+    assert max(keys) < HIGH
     assert max(Counter(keys).values()) == 1
 
 
@@ -100,9 +97,6 @@ def test_keys_far_above_and_the_last_one(shared: Cluster, six: list[Worker]) -> 
     assert len(set(keys)) == len(keys)
     assert six[5].call("create_with_key", LARGEST, "the last one") == LARGEST
     shared.assert_equal()
-    six[0].call("execute", "CREATE INDEX now_on_nothing ON project_item (value)")
-    six[0].call("execute", "DROP INDEX now_on_nothing")
-    shared.assert_equal()
     for script in ("given", "four_tables"):
         with pytest.raises(WorkerError, match="project_item has no keys left") as caught:
             six[4].call(script, "behind the last one", *([1] if script == "given" else []))
@@ -113,7 +107,7 @@ def test_keys_far_above_and_the_last_one(shared: Cluster, six: list[Worker]) -> 
     assert max(give(six, "anew")) < HIGH
 
 
-def test_fixtures_move_the_allocator(shared: Cluster, six: list[Worker], tmp_path: Path) -> None:
+def test_keys_go_on_behind_a_fixture(shared: Cluster, six: list[Worker], tmp_path: Path) -> None:
     names = [f"loaded {n}" for n in range(3)]
     rows = [
         {"model": "project.item", "pk": 5 * HIGH + n, "fields": {"name": name}}
@@ -123,34 +117,8 @@ def test_fixtures_move_the_allocator(shared: Cluster, six: list[Worker], tmp_pat
     fixture.write_text(json.dumps(rows))
     six[2].call("command", "loaddata", str(fixture))
     shared.assert_equal()
-    behind, rounds = 0, 0
-    while not behind:
-        # Until all that had been leased before is used up, the largest leases included.
-        for n, worker in enumerate(six):
-            worker.begin("bulk", f"{n} after {rounds}", 3000, 0)
-        for worker in six:
-            worker.result()
-        rounds += 1
-        assert rounds * 3000 < 3 * KEY_LEASE_COUNT_MAX, "blocks leased since lie behind"
-        shared.assert_equal()
-        before, behind = six[0].call("split_at", 5 * HIGH + len(rows))
-    assert before + behind == 6 * 3 + 1 + len(rows) + rounds * 6 * 3000
-
-
-def test_keys_left_to_sqlite_are_unique(shared: Cluster, workers: list[Worker]) -> None:
-    """SQLite counts on from the largest key there is, which lies in another node's block."""
-    below, above = workers[0], workers[2]
-    for worker in (below, above):
-        for number in range(10):  # Until their nodes lease more than they need at once.
-            worker.call("bulk", f"{number}", 200, 0)
-        worker.call("delete_items")
-    given = above.call("given", "first", 3)
-    shared.assert_equal()
-    given += below.call("raw", "behind it", 40)
-    shared.assert_equal()
-    above.call("delete_items")  # No row shows any more that these have been used.
-    given += above.call("given", "next", 100)
-    assert max(Counter(given).values()) == 1
+    keys = give(six, "after", 2)
+    assert sorted(keys) == [5 * HIGH + len(rows) + n for n in range(12)]
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])

@@ -117,6 +117,18 @@ def test_requests_of_one_machine_at_once(cluster: Cluster) -> None:
     assert [worker.result() for worker in workers] == [[200] * 10] * 3
 
 
+@pytest.mark.parametrize("other", ["n1", "n2"])
+def test_databases_locked_in_opposite_orders(cluster: Cluster, tmp_path: Path, other: str) -> None:
+    files, aliases = [str(tmp_path / "one"), str(tmp_path / "other")], ["default", "ledger"]
+    along = cluster.worker("n1").begin("lock_both", f"along {other}", aliases, *files)
+    against = cluster.worker(other)
+    against.call("lock_both", f"against {other}", aliases[::-1], *files[::-1])
+    along.result()
+    cluster.assert_equal()
+    for name in (f"along {other}", f"against {other}"):
+        assert along.call("found", name) == {"default": [0], "ledger": [0], "plain": [0]}
+
+
 def requested_between(
     cluster: Cluster, folder: Path, name: str, timeout_s: int = 30
 ) -> tuple[str, Worker, Path]:

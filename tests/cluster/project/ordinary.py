@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 
 from tests.cluster.project.settings import *  # noqa: F403
 
 DATABASES["default"]["ATOMIC_REQUESTS"] = True  # noqa: F405
-if "TRANSACTION_MODE" in os.environ:
-    DATABASES["default"]["OPTIONS"] = {"transaction_mode": os.environ["TRANSACTION_MODE"]}  # noqa: F405
+DATABASES["default"]["OPTIONS"] = json.loads(os.environ.get("DATABASE_OPTIONS", "{}"))  # noqa: F405
 ROOT_URLCONF = "tests.cluster.ordinary"
 SCRIPTS = "tests.cluster.ordinary"

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
+from pathlib import Path
 from typing import Any
 
 from django.core.management import call_command
 from django.db import connections, transaction
 from django.test import Client
 
+from raftdjango import transaction as replicated
 from tests.cluster.several import views
 from tests.cluster.several.models import Entry, Order, Visit
 
@@ -87,3 +90,19 @@ def nested(name: str) -> list[str]:
     except ValueError:
         done.append("outer one undone")
     return done
+
+
+def lock_both(name: str, aliases: list[str], mine: str, theirs: str) -> None:
+    """Write to one database, wait until another process has done the same, and write to the other."""
+    first, second = ({"default": Order, "ledger": Entry}[alias] for alias in aliases)
+    with (
+        replicated.transaction_mode("IMMEDIATE", using="default", timeout=600),
+        replicated.transaction_mode("IMMEDIATE", using="ledger", timeout=600),
+        transaction.atomic(using=aliases[0]),
+    ):
+        first.objects.create(name=name)
+        Path(mine).touch()
+        while not Path(theirs).exists():
+            time.sleep(0.005)
+        with transaction.atomic(using=aliases[1]):
+            second.objects.create(name=name)

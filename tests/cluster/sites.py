@@ -1,0 +1,102 @@
+"""A cluster whose workers run ordinary Django code, and stay for all tests of a file."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from tests.cluster.harness import Cluster, Worker, wait_until
+
+ROUNDS = 10
+NEVER_S = 600
+"""A time limit that no test outlasts, so that what is to happen must have another cause."""
+PATIENT = {"LOCK_YIELD_MS": 60_000}
+"""With these settings a busy machine cannot make a holder of the write lock look idle."""
+
+# These are the machines of a case's processes, by number.
+ONE, TWO, THREE = (0, 0), (0, 1), (0, 0, 1, 2)
+machines = pytest.mark.parametrize("machines", [ONE, TWO], ids=["one machine", "two machines"])
+
+
+class Site:
+    """Three machines, of which the last one leads.  To start a worker takes longer than most cases."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.folder = cluster.folder
+        self._workers: dict[str, Worker] = {}
+
+    def name(self, machine: int) -> str:
+        leader = self.cluster.leader()
+        return [*(name for name in self.cluster.names if name != leader), leader][machine]
+
+    def worker(self, machine: int, number: int = 0, mode: str = "", **options: Any) -> Worker:
+        """Return one of a machine's processes, which has this `transaction_mode` and other `OPTIONS`."""
+        name = self.name(machine)
+        key = repr((name, number, mode, options))
+        if key not in self._workers:
+            self._workers[key] = self.new_worker(name, mode, **options)
+        return self._workers[key]
+
+    def new_worker(
+        self, name: str, mode: str = "", commit_timeout_s: float = 30, **options: Any
+    ) -> Worker:
+        if mode:
+            options["transaction_mode"] = mode
+        with mock.patch.dict(self.cluster.settings, COMMIT_TIMEOUT_S=commit_timeout_s):
+            environment = self.cluster.environment(name)
+        environment["DATABASE_OPTIONS"] = json.dumps(options)
+        worker = Worker(environment, self.folder / name / "worker.log")
+        self.cluster.workers.append(worker)
+        return worker
+
+    def at_once(
+        self,
+        machines: tuple[int, ...],
+        action: str,
+        case: str,
+        rounds: int = ROUNDS,
+        mode: str = "",
+    ) -> list[list[Any]]:
+        """Have a process on each machine do something at the same moment, so many times.
+
+        Return what it gave in each process.  It must raise nothing.
+        """
+        workers = [
+            self.worker(machine, machines[:place].count(machine), mode)
+            for place, machine in enumerate(machines)
+        ]
+        meeting = self.folder / f"{case} meets"
+        meeting.write_bytes(bytes(8 * len(workers)))
+        for number, worker in enumerate(workers):
+            worker.begin("at_once", action, case, rounds, str(meeting), number, len(workers))
+        results = [worker.result() for worker in workers]
+        errors = sum((Counter(result["errors"]) for result in results), Counter[str]())
+        examples = {cls: text for result in results for cls, text in result["examples"].items()}
+        assert not errors, f"{dict(errors)} of {rounds * len(workers)}: {examples}"
+        return [result["gave"] for result in results]
+
+    def see_traffic(self, case: str) -> None:
+        """Wait until rows of another machine arrive here, one after another."""
+        names = f"{case} traffic"
+        seen = len(self.worker(0).call("items", names))
+        wait_until(lambda: len(self.worker(0).call("items", names)) > seen + 1, "traffic")
+
+    def prepare(self, script: str, *arguments: Any) -> Any:
+        """Run a script, and wait until all machines show what it wrote."""
+        result = self.worker(0).call(script, *arguments)
+        self.cluster.assert_equal()
+        return result
+
+    def look(self, script: str, *arguments: Any) -> Any:
+        """Run a script on a machine that has caught up with the others."""
+        self.worker(0).call("catch_up")
+        return self.worker(0).call(script, *arguments)
+
+    def dismiss_workers(self) -> None:
+        self._workers.clear()
+        self.cluster.dismiss_workers()

@@ -71,7 +71,7 @@ class Settings:
         return parts.hostname or "127.0.0.1", 7001 if parts.port is None else parts.port
 
     def group_dir(self, group: str) -> Path:
-        """Folder of one group: its log, its socket, its right-of-way file."""
+        """Folder of one group: its log and its socket."""
         return self.data_dir / group
 
     def socket_path(self, group: str) -> Path:

@@ -20,7 +20,7 @@ class ReplicationError(OperationalError):
 
 
 class TransactionConflict(ReplicationError):
-    """Another transaction changed the same rows first; nothing was written.  Run it again."""
+    """Another transaction changed what this one had read; nothing was written.  Run it again."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class TransactionConflict(ReplicationError):
         self.log_index = log_index
         """A database that was applied up to this log index shows the change that came first."""
         self.stale_read = stale_read
-        """A read of the block was out of date at its first write: begin IMMEDIATE next time."""
+        """Whether a replay has found that an answer had changed."""
 
     @property
     def model(self) -> str | None:
@@ -54,7 +54,7 @@ class ConstraintConflict(TransactionConflict, IntegrityError):
 
 
 class ClusterUnavailable(ReplicationError):
-    """No majority could be asked before the deadline.  Nothing was written."""
+    """No majority answered, or the write lock did not come, before the deadline.  Nothing was written."""
 
 
 class CommitUncertain(ReplicationError):

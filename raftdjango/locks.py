@@ -1,7 +1,7 @@
 """`lock("name")`: one process of the whole cluster at a time.  `leader_only`: on one machine of all.
 
 A process that wants a lock inserts a row, its place in the queue, with a token one higher than the last.
-The process with the lowest token has the lock.  `select_for_update()` on the lock's row decides which comes
+The process with the lowest token has the lock.  The write lock decides which comes
 first.  A thread renews the row while its process lives.  A process that waits polls the local database, and
 deletes rows before its own that were not renewed in time.
 
@@ -64,7 +64,7 @@ class HeldLock:
     def confirm(self) -> None:
         """Have the present `atomic()` block commit only if the lock is still held; else raise `LockLost`.
 
-        At the block's end: until it commits, the lock cannot be renewed.
+        This renews the lease, too.
         """
         connection = connections[self.using]
         if not connection.in_atomic_block:
@@ -72,14 +72,17 @@ class HeldLock:
                 f"confirm() of the lock {self.name!r} was called outside of an atomic() block of "
                 f"{self.using!r}. Call it in the block whose writes need the lock."
             )
-        mine = self._places().filter(pk=self._place).select_for_update()
-        if self.lost or not list(mine.values_list("token")):
-            self._lose()
+        self._renew()
 
     def renew(self) -> None:
         """Keep the lock for another lease; raises `LockLost` if another process may have had it since."""
-        now_ms = self._now_ms()
-        if self.lost or not self._places().filter(pk=self._place).update(renewed_ms=now_ms):
+        with transaction.atomic(using=self.using):
+            self._renew()
+
+    def _renew(self) -> None:
+        if self.lost or not self._places().filter(pk=self._place).update(
+            renewed_ms=self._locked_now_ms()
+        ):
             self._lose()
 
     def _lose(self) -> None:
@@ -96,8 +99,8 @@ class HeldLock:
 
         @atomic_retry(using=self.using)
         def last_place() -> LockPlace:
-            locks = NamedLock.objects.using(self.using).select_for_update()
-            lock, _ = locks.get_or_create(name=self.name)
+            now_ms = self._locked_now_ms()
+            lock, _ = NamedLock.objects.using(self.using).get_or_create(name=self.name)
             # Past the last one, also if a restored backup has set that back.
             lock.last_token = max(lock.last_token + 1, now_ms)
             lock.save()
@@ -109,7 +112,6 @@ class HeldLock:
                 lease_ms=int(1000 * self.lease_s),
             )
 
-        now_ms = self._now_ms()
         place = last_place()
         self._place, self.token = place.pk, place.token
 
@@ -133,12 +135,24 @@ class HeldLock:
     def _removed(self, place: LockPlace) -> bool:
         if _is_alive(place, self._now_ms()):
             return False
-        # Unless it was renewed at this moment: then this deletes nothing.
-        deleted, _ = self._places().filter(pk=place.pk, renewed_ms=place.renewed_ms).delete()
+        asked_at = time.monotonic()
+        with transaction.atomic(using=self.using):
+            self._locked_now_ms()
+            # After a long wait, the holder's renewal may be behind this transaction in the queue.
+            if 1000 * (time.monotonic() - asked_at) > place.lease_ms / RENEWALS:
+                return False
+            # If it was renewed meanwhile, this deletes nothing.
+            deleted, _ = self._places().filter(pk=place.pk, renewed_ms=place.renewed_ms).delete()
         return deleted > 0
 
     def _places(self) -> QuerySet[LockPlace]:
         return LockPlace.objects.using(self.using).filter(lock=self.name)
+
+    def _locked_now_ms(self) -> int:
+        """Take the write lock, then read the time: waiting in the queue must not shorten a lease."""
+        connection: Any = connections[self.using]
+        connection.replication.transaction.take_lock()
+        return self._now_ms()
 
     def _now_ms(self) -> int:
         connection: Any = connections[self.using]
@@ -262,7 +276,9 @@ class Keeper:
     def _keep(self) -> None:
         held = self._held
         try:
-            while not self._ended.wait(held.lease_s / RENEWALS):
+            began = time.monotonic()
+            while not self._ended.wait(began + held.lease_s / RENEWALS - time.monotonic()):
+                began = time.monotonic()
                 try:
                     held.renew()
                 except LockLost as error:

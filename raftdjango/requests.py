@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from django.contrib.sessions.exceptions import SessionInterrupted
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.base import BaseHandler
 from django.core.signals import request_finished
 from django.db import connections
 from django.dispatch import receiver
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.requests")
 
 RETRY_AFTER_S = 5
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 def saving_sessions(process_response: ProcessResponse) -> ProcessResponse:
@@ -69,6 +71,39 @@ def _reason(error: BaseException | None) -> ReplicationError | None:
 
 
 SessionMiddleware.process_response = saving_sessions(SessionMiddleware.process_response)  # type: ignore[assignment,method-assign]
+
+
+def reading_side_by_side(make_view_atomic: Callable[..., Any]) -> Callable[..., Any]:
+    """`BaseHandler.make_view_atomic` whose transactions are deferred for requests that are meant to only read."""
+
+    @functools.wraps(make_view_atomic)
+    def made(self: BaseHandler, view: Callable[..., Any]) -> Any:
+        atomic_view = make_view_atomic(self, view)
+        if atomic_view is view:
+            return view
+        exempt = getattr(view, "_non_atomic_requests", ())
+
+        @functools.wraps(atomic_view)
+        def run(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
+            atomic: list[Any] = [
+                connections[alias]
+                for alias in (replicated_aliases() if request.method in SAFE_METHODS else ())
+                if connections.settings[alias]["ATOMIC_REQUESTS"] and alias not in exempt
+            ]
+            for connection in atomic:
+                connection.replication.serves_safe_request = True
+            try:
+                return atomic_view(request, *args, **kwargs)
+            finally:
+                for connection in atomic:
+                    connection.replication.serves_safe_request = False
+
+        return run
+
+    return made
+
+
+BaseHandler.make_view_atomic = reading_side_by_side(BaseHandler.make_view_atomic)  # type: ignore[method-assign]
 
 
 @receiver(request_finished)

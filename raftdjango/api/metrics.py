@@ -22,13 +22,13 @@ GAUGES = {
 }
 """Numbers of `status`, exported where the status has them."""
 TURN_GAUGES = {
-    "waiting": "Blocks that wait for an exclusive turn or have it, at the leader.",
-    "held": "Other nodes' proposals that the leader keeps until an exclusive turn is over.",
-    "rows": "Rows that blocks have claimed, at the leader.",
-    "longest_s": "How long the oldest claim or turn has been held, in seconds.",
+    "waiting": "Transactions that have a lock or wait for one, at the leader.",
+    "held": "Writes without a transaction that the leader keeps until a lock is free.",
+    "rows": "Rows that transactions have locked, at the leader.",
+    "longest_s": "How long the oldest lock has been held, in seconds.",
 }
 TURN_COUNTERS = {
-    "granted": "Exclusive turns that this node has given as leader, since its start.",
+    "granted": "Locks that this node has granted as leader, since its start.",
     "timed_out": "Of those, ended because they took too long or their node fell silent.",
 }
 FLAGS = {

@@ -28,7 +28,6 @@ from raftdjango.applier.faults import (
     is_same_everywhere,
     is_wrong_index,
 )
-from raftdjango.applier.foresight import foresee
 from raftdjango.applier.groups import LIGHT_VALUE_BYTES_MAX, groups, has_staged_rows, light_group
 from raftdjango.applier.keys import after_statements, keys_followed
 from raftdjango.applier.lock import Lock
@@ -109,16 +108,10 @@ class Applier:
         self._foreign_keys: bool | None = None
         self._outcomes = Outcomes(self._cursor)
         self._changes = Changes(self._cursor)
-        self.given_keys: dict[str, int] = {}
-        """By table: the last entry with rows that came without keys.  What they were given lies behind all that
-        was leased before.  The caller takes this and puts an empty one in its place."""
         self.members_changed = False
         """Whether an entry has changed the table of members.  The caller clears it."""
         self.hand_over_to = ""
         """The member that the last entry about it wants to lead.  The caller clears it."""
-        self.unhurried: Callable[[], bool] = lambda: False
-        """Asked again and again while another process has the write lock: whether
-        nothing that waits for it is urgent.  Until it says no, workers are not asked to give way."""
         self.find_file: Callable[[bytes], Path | None] = lambda digest: None
         """Where a file is that an entry wants to be the database; None: it never came."""
         self.on_foreign_write: Callable[[], None] = lambda: None
@@ -126,12 +119,7 @@ class Applier:
         self.on_compare: Callable[[int], None] = lambda index: None
         """The database shows just this entry, until this returns, and is to be compared."""
         self._waiting, self._patience_s = waiting, patience_s
-        self._lock = Lock(
-            self._cursor,
-            waiting=waiting,
-            unhurried=lambda: self.unhurried(),
-            patience_s=patience_s,
-        )
+        self._lock = Lock(self._cursor, waiting=waiting, patience_s=patience_s)
         self._alone = False
         self._may_checkpoint = True
         self._checkpoint: Thread | None = None
@@ -215,17 +203,6 @@ class Applier:
         finally:
             self._operations.bounded = False
             self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, longest)
-
-    def foresee(self, entries: Sequence[LogEntry]) -> list[Applied]:
-        """The leases of keys among entries that follow the applied index, as they will be applied.
-
-        Only those that are certain.  To be called in the thread that applies, also while `unhurried` is asked.
-        """
-        try:
-            self._schema.refresh()
-            return foresee(self._cursor, self._schema, self._outcomes, entries)
-        except sqlite3.Error:
-            return []  # As applying them will say.
 
     def _let_checkpoint(self, *, allowed: bool) -> None:
         """Whether a COMMIT may bring what is in SQLite's write-ahead log into the database file."""
@@ -462,8 +439,6 @@ class Applier:
         else:
             verdict = self._run_whole(entry, body, statements=False)
         self._changes.note(operations.changed, entry.index)
-        for name in operations.given_keys:
-            self.given_keys[name] = entry.index
         return verdict
 
     def _run_whole(self, entry: LogEntry, write_set: WriteSet, *, statements: bool) -> Verdict:

@@ -82,7 +82,7 @@ def first_key(schema: Schema, declared: TableSchema, count: int, following: int)
 
 
 def lease(cursor: sqlite3.Cursor, schema: Schema, command: KeyLease) -> Verdict:
-    """Reserve a block of keys; `foresight` tells the same before."""
+    """Reserve a range of keys."""
     declared = leasable(schema, command.table)
     name = declared.table.name
     first = first_key(schema, declared, command.count, next_key(cursor, name))

@@ -25,13 +25,11 @@ class Lock:
         cursor: sqlite3.Cursor,
         *,
         waiting: Callable[[int], AbstractContextManager[object]],
-        unhurried: Callable[[], bool],
         patience_s: float,
     ) -> None:
-        """`waiting(since_ns)` asks workers to give way; `unhurried`, whether they need not be asked yet."""
+        """`waiting(since_ns)` asks workers of earlier releases to give way."""
         self._cursor = cursor
         self._waiting = waiting
-        self._unhurried = unhurried
         self._patience_s = patience_s
         self._since_ns = 0
         """Workers are asked since then; a further try does not begin their time anew."""
@@ -40,10 +38,6 @@ class Lock:
         """Begin a transaction; raises `Locked` once patience is at its end."""
         if self.try_begin():
             return
-        while not self._since_ns and self._unhurried():
-            time.sleep(POLL_S)
-            if self.try_begin():
-                return
         self._since_ns = self._since_ns or time.monotonic_ns()
         with self._waiting(self._since_ns):
             began = time.monotonic()
@@ -52,7 +46,6 @@ class Lock:
                 if waited_s > self._patience_s:
                     raise Locked("Another process holds the database's write lock.")
                 time.sleep(POLL_S_URGENT if waited_s < URGENT_S else POLL_S)
-                self._unhurried()  # What is looked ahead for may have come.
 
     def try_begin(self) -> bool:
         """Begin if that can be done at once."""

@@ -79,8 +79,6 @@ class Operations:
         self.rows: list[Row] = []
         self.changed: set[str] = set()
         """Tables of which the write-set has changed rows so far."""
-        self.given_keys: set[str] = set()
-        """Tables of which rows of the write-set came without keys and were given some."""
         self._next_keys: dict[str, int] = {}
         """By AUTOINCREMENT table, the key behind all used or leased, as long as that is certain."""
         self._keys_chosen: set[str] = set()
@@ -107,7 +105,6 @@ class Operations:
         self.references.touched.clear()
         self.row_count, self.rows = 0, []
         self.changed.clear()
-        self.given_keys.clear()
         self._keys_chosen.clear()
         operations = write_set.operations
         self._statements = Statement in map(type, operations)
@@ -327,7 +324,6 @@ class Operations:
         first = self._next_keys.pop(name, INTEGER_MAX)
         if first + count > INTEGER_MAX:
             first = choose(self._cursor, self._schema, name, count)
-        self.given_keys.add(name)
         return first
 
     def _insert_asking(self, plan: Plan, insert: InsertPlan, rows: Sequence[Row]) -> None:

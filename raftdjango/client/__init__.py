@@ -15,19 +15,23 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE
-from raftdjango.writeset import Wanted
 from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
+    from raftdjango.client.channel_pb2 import TakeTurn, TurnState
     from raftdjango.client.uncertain import Uncertain
-    from raftdjango.writeset import Claim, Claimed, Verdict
+    from raftdjango.writeset import Verdict
 
 INTERRUPTED = (
     "A signal handler used the database connection while that waited for the raftnode, so this call was "
     "refused. Set a flag in the handler, and write after it has returned."
 )
+
+
+class LockedOut(Exception):
+    """The leader has sent a proposal back without appending it: another transaction has a lock that it needs."""
 
 
 @immutable
@@ -63,69 +67,29 @@ class NodeClient(Protocol):
         command: bytes,
         *,
         timeout_s: float,
+        may_send_back: bool = False,
     ) -> Outcome:
         """Propose and wait until this node has applied the entry.
 
         The same id is proposed again if the node restarts before the deadline.  Raises
-        `ClusterUnavailable`, `CommitUncertain`, `TransactionTooLarge`.
+        `ClusterUnavailable`, `CommitUncertain`, `TransactionTooLarge`, and with `may_send_back`
+        `LockedOut`.
         """
 
     def refresh(self, *, timeout_s: float) -> int:
         """Wait until this node has applied all that was committed when asked; the index applied."""
 
-    def lease_keys(
-        self,
-        table: str,
-        count: int,
-        *,
-        timeout_s: float,
-        after: int = 0,
-        above: int = 0,
-        exact: bool = False,
-    ) -> range:
-        """A block of auto-increment keys that are never given again, each larger than `above` if
-        that is a key in use.
+    def lock(self, take: TakeTurn, *, timeout_s: float) -> TurnState:
+        """Ask for rows or for the write lock, as `channel.proto` describes it.
 
-        Of a lease made behind entry `after`: an older one was void from that entry on, if its
-        statements reset the sequence.  `exact`: the node leases none for later, so that there are no gaps.
-        Raises `OperationalError` where there can be no keys.
+        Raises `ClusterUnavailable` where no raftnode answers within `timeout_s`, or where it takes no writes.
         """
 
-    def offered_key(self, table: str, *, after: int) -> int:
-        """One key as of `lease_keys`, if it can be had without asking the node; otherwise 0."""
+    def keep(self, token: bytes) -> TurnState:
+        """Show that the holder of the write lock is alive, and ask how the lock stands.  Any client may."""
 
-    def claim(
-        self,
-        proposal_id: bytes,
-        rows: Sequence[Claim],
-        *,
-        timeout_s: float,
-        longest_s: float = 0,
-        wanted: Wanted = Wanted.WAIT,
-        until_applied: bool = True,
-        seen: int = 0,
-    ) -> Claimed:
-        """Have rows to itself, for the block that will end in this proposal; more may be added later.
-
-        Others' claims and writes of these rows wait until the proposal has its place in the log, or
-        `end_turn`, for `longest_s` at most (0: as usual).  `until_applied`: answered only once this
-        node's database shows the log up to `Claimed.index`; with False at once, for a worker that holds
-        the write lock which that takes.  `seen`: the worker's view shows the log up to there; the index is
-        no larger unless one of the rows may have been written since.
-
-        Not granted where no leader answers: what is claimed is checked at commit all the same.  Raises
-        `ClusterUnavailable` where there is no raftnode.
-        """
-
-    def take_turn(self, proposal_id: bytes, *, timeout_s: float, longest_s: float = 0) -> bool:
-        """Wait for an exclusive turn of the block that will end in this proposal; False: none came.
-
-        From then on nothing that others write can come between what this node shows and that
-        proposal, for `longest_s` at most, or about two seconds if that is 0.
-        """
-
-    def end_turn(self, proposal_id: bytes) -> None:
-        """Give back a turn, and all claims, that no proposal has ended."""
+    def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
+        """Give back the locks of a transaction that no proposal has ended."""
 
     def resolve(self, uncertain: Uncertain, *, timeout_s: float) -> bool | None:
         """What became of a proposal, of whatever node: see `CommitUncertain.resolve`."""

@@ -14,7 +14,6 @@ import time
 from typing import TYPE_CHECKING
 
 from raftdjango.node.registry import waits_for_itself
-from raftdjango.right_of_way.order import FILE_NAME
 from raftdjango.rights import RUN_AS_ONE, closed, explained, owner_of, this_user
 
 if TYPE_CHECKING:
@@ -36,7 +35,7 @@ ITSELF = "this is the raftnode's own process, which takes writes and fresh reads
 
 def other_user(socket: Path, database: Path) -> str:
     """What to tell where another user's raftnode keeps this process out; empty if none does."""
-    for path in (socket, socket.parent / FILE_NAME, database):
+    for path in (socket, database):
         if place := closed(path):
             me, owner = this_user(), owner_of(socket.parents[1]) or owner_of(place)
             if owner == me:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fraftdjango/client/channel.proto\x12\x12raftdjango.channel\"\x91\x03\n\x07Request\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\x12*\n\x05hello\x18\x03 \x01(\x0b\x32\x19.raftdjango.channel.HelloH\x00\x12.\n\x07propose\x18\x04 \x01(\x0b\x32\x1b.raftdjango.channel.ProposeH\x00\x12.\n\x07refresh\x18\x05 \x01(\x0b\x32\x1b.raftdjango.channel.RefreshH\x00\x12\x33\n\nlease_keys\x18\x06 \x01(\x0b\x32\x1d.raftdjango.channel.LeaseKeysH\x00\x12\x33\n\nget_status\x18\x07 \x01(\x0b\x32\x1d.raftdjango.channel.GetStatusH\x00\x12\x31\n\ttake_turn\x18\x08 \x01(\x0b\x32\x1c.raftdjango.channel.TakeTurnH\x00\x12/\n\x08\x65nd_turn\x18\t \x01(\x0b\x32\x1b.raftdjango.channel.EndTurnH\x00\x42\x06\n\x04\x62ody\"M\n\x05Hello\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x12\n\ncluster_id\x18\x04 \x01(\x0c\";\n\x07Propose\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0cJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"\x1b\n\x07Refresh\x12\x10\n\x08\x62y_entry\x18\x01 \x01(\x08\"V\n\tLeaseKeys\x12\r\n\x05table\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x04\x12\r\n\x05\x61\x62ove\x18\x04 \x01(\x04\x12\r\n\x05\x65xact\x18\x05 \x01(\x08\"\x0b\n\tGetStatus\"p\n\x08TakeTurn\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x12\n\nlongest_ms\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x0c\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0f\n\x07\x61t_once\x18\x05 \x01(\x08\x12\x0c\n\x04seen\x18\x06 \x01(\x04\"\x1e\n\x07\x45ndTurn\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\"\xab\x03\n\x06\x41nswer\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x17\n\x0f\x63luster_time_ms\x18\x02 \x01(\x04\x12.\n\x07welcome\x18\x03 \x01(\x0b\x32\x1b.raftdjango.channel.WelcomeH\x00\x12.\n\x07outcome\x18\x04 \x01(\x0b\x32\x1b.raftdjango.channel.OutcomeH\x00\x12\x32\n\trefreshed\x18\x05 \x01(\x0b\x32\x1d.raftdjango.channel.RefreshedH\x00\x12(\n\x04keys\x18\x06 \x01(\x0b\x32\x18.raftdjango.channel.KeysH\x00\x12,\n\x06status\x18\x07 \x01(\x0b\x32\x1a.raftdjango.channel.StatusH\x00\x12.\n\x07refusal\x18\x08 \x01(\x0b\x32\x1b.raftdjango.channel.RefusalH\x00\x12-\n\x04turn\x18\t \x01(\x0b\x32\x1d.raftdjango.channel.TurnStateH\x00\x12\r\n\x05level\x18\n \x01(\r\x12\x14\n\x0ctime_may_lag\x18\x0b \x01(\x08\x42\x06\n\x04\x62ody\"M\n\x07Welcome\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x1d\n\x15transaction_bytes_max\x18\x03 \x01(\x04\"I\n\x07Outcome\x12\x0f\n\x07verdict\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\x14\n\x0cwinner_index\x18\x03 \x01(\x04J\x04\x08\x04\x10\x05\"\"\n\tRefreshed\x12\x15\n\rapplied_index\x18\x01 \x01(\x04\"(\n\x08KeyRange\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\"3\n\x04Keys\x12+\n\x05range\x18\x01 \x01(\x0b\x32\x1c.raftdjango.channel.KeyRange\"\x16\n\x06Status\x12\x0c\n\x04json\x18\x01 \x01(\t\"8\n\tTurnState\x12\r\n\x05\x62\x65gun\x18\x01 \x01(\x08\x12\r\n\x05index\x18\x02 \x01(\x04\x12\r\n\x05taken\x18\x03 \x03(\r\"\xfc\x01\n\x07Refusal\x12\x32\n\x06reason\x18\x01 \x01(\x0e\x32\".raftdjango.channel.Refusal.Reason\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xab\x01\n\x06Reason\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\x0f\n\x0bUNAVAILABLE\x10\x01\x12\r\n\tUNCERTAIN\x10\x02\x12\r\n\tTOO_LARGE\x10\x03\x12\x12\n\x0eWRONG_DATABASE\x10\x04\x12\x08\n\x04\x42USY\x10\x05\x12\x0c\n\x08STOPPING\x10\x06\x12\r\n\tMALFORMED\x10\x07\x12\x14\n\x10STOPPED_APPLYING\x10\x08\x12\x10\n\x0cNOT_POSSIBLE\x10\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fraftdjango/client/channel.proto\x12\x12raftdjango.channel\"\xc4\x03\n\x07Request\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\x12*\n\x05hello\x18\x03 \x01(\x0b\x32\x19.raftdjango.channel.HelloH\x00\x12.\n\x07propose\x18\x04 \x01(\x0b\x32\x1b.raftdjango.channel.ProposeH\x00\x12.\n\x07refresh\x18\x05 \x01(\x0b\x32\x1b.raftdjango.channel.RefreshH\x00\x12\x33\n\nlease_keys\x18\x06 \x01(\x0b\x32\x1d.raftdjango.channel.LeaseKeysH\x00\x12\x33\n\nget_status\x18\x07 \x01(\x0b\x32\x1d.raftdjango.channel.GetStatusH\x00\x12\x31\n\ttake_turn\x18\x08 \x01(\x0b\x32\x1c.raftdjango.channel.TakeTurnH\x00\x12/\n\x08\x65nd_turn\x18\t \x01(\x0b\x32\x1b.raftdjango.channel.EndTurnH\x00\x12\x31\n\tkeep_turn\x18\n \x01(\x0b\x32\x1c.raftdjango.channel.KeepTurnH\x00\x42\x06\n\x04\x62ody\"M\n\x05Hello\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x12\n\ncluster_id\x18\x04 \x01(\x0c\"R\n\x07Propose\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\x12\x15\n\rmay_send_back\x18\x05 \x01(\x08J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"\x1b\n\x07Refresh\x12\x10\n\x08\x62y_entry\x18\x01 \x01(\x08\"V\n\tLeaseKeys\x12\r\n\x05table\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x04\x12\r\n\x05\x61\x62ove\x18\x04 \x01(\x04\x12\r\n\x05\x65xact\x18\x05 \x01(\x08\"\x0b\n\tGetStatus\"\xb3\x01\n\x08TakeTurn\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x12\n\nlongest_ms\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x0c\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0f\n\x07\x61t_once\x18\x05 \x01(\x08\x12\x13\n\x0bpatience_ms\x18\x07 \x01(\r\x12\x10\n\x08optional\x18\x08 \x01(\x08\x12\x12\n\nsilence_ms\x18\t \x01(\r\x12\x0e\n\x06holder\x18\n \x01(\tJ\x04\x08\x06\x10\x07\"1\n\x07\x45ndTurn\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x11\n\tkeep_rows\x18\x02 \x01(\x08\"\x1f\n\x08KeepTurn\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\"\xab\x03\n\x06\x41nswer\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x17\n\x0f\x63luster_time_ms\x18\x02 \x01(\x04\x12.\n\x07welcome\x18\x03 \x01(\x0b\x32\x1b.raftdjango.channel.WelcomeH\x00\x12.\n\x07outcome\x18\x04 \x01(\x0b\x32\x1b.raftdjango.channel.OutcomeH\x00\x12\x32\n\trefreshed\x18\x05 \x01(\x0b\x32\x1d.raftdjango.channel.RefreshedH\x00\x12(\n\x04keys\x18\x06 \x01(\x0b\x32\x18.raftdjango.channel.KeysH\x00\x12,\n\x06status\x18\x07 \x01(\x0b\x32\x1a.raftdjango.channel.StatusH\x00\x12.\n\x07refusal\x18\x08 \x01(\x0b\x32\x1b.raftdjango.channel.RefusalH\x00\x12-\n\x04turn\x18\t \x01(\x0b\x32\x1d.raftdjango.channel.TurnStateH\x00\x12\r\n\x05level\x18\n \x01(\r\x12\x14\n\x0ctime_may_lag\x18\x0b \x01(\x08\x42\x06\n\x04\x62ody\"M\n\x07Welcome\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x1d\n\x15transaction_bytes_max\x18\x03 \x01(\x04\"I\n\x07Outcome\x12\x0f\n\x07verdict\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\x14\n\x0cwinner_index\x18\x03 \x01(\x04J\x04\x08\x04\x10\x05\"\"\n\tRefreshed\x12\x15\n\rapplied_index\x18\x01 \x01(\x04\"(\n\x08KeyRange\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\"3\n\x04Keys\x12+\n\x05range\x18\x01 \x01(\x0b\x32\x1c.raftdjango.channel.KeyRange\"\x16\n\x06Status\x12\x0c\n\x04json\x18\x01 \x01(\t\"x\n\tTurnState\x12\r\n\x05\x62\x65gun\x18\x01 \x01(\x08\x12\r\n\x05index\x18\x02 \x01(\x04\x12\r\n\x05taken\x18\x03 \x03(\r\x12\x0f\n\x07waiting\x18\x04 \x01(\x08\x12\x0e\n\x06wanted\x18\x05 \x01(\x08\x12\x0b\n\x03why\x18\x06 \x01(\t\x12\x10\n\x08stopping\x18\x07 \x01(\x08\"\x88\x02\n\x07Refusal\x12\x32\n\x06reason\x18\x01 \x01(\x0e\x32\".raftdjango.channel.Refusal.Reason\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb7\x01\n\x06Reason\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\x0f\n\x0bUNAVAILABLE\x10\x01\x12\r\n\tUNCERTAIN\x10\x02\x12\r\n\tTOO_LARGE\x10\x03\x12\x12\n\x0eWRONG_DATABASE\x10\x04\x12\x08\n\x04\x42USY\x10\x05\x12\x0c\n\x08STOPPING\x10\x06\x12\r\n\tMALFORMED\x10\x07\x12\x14\n\x10STOPPED_APPLYING\x10\x08\x12\x10\n\x0cNOT_POSSIBLE\x10\t\x12\n\n\x06LOCKED\x10\nb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,39 +32,41 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftdjango.client.channel_p
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REQUEST']._serialized_start=56
-  _globals['_REQUEST']._serialized_end=457
-  _globals['_HELLO']._serialized_start=459
-  _globals['_HELLO']._serialized_end=536
-  _globals['_PROPOSE']._serialized_start=538
-  _globals['_PROPOSE']._serialized_end=597
-  _globals['_REFRESH']._serialized_start=599
-  _globals['_REFRESH']._serialized_end=626
-  _globals['_LEASEKEYS']._serialized_start=628
-  _globals['_LEASEKEYS']._serialized_end=714
-  _globals['_GETSTATUS']._serialized_start=716
-  _globals['_GETSTATUS']._serialized_end=727
-  _globals['_TAKETURN']._serialized_start=729
-  _globals['_TAKETURN']._serialized_end=841
-  _globals['_ENDTURN']._serialized_start=843
-  _globals['_ENDTURN']._serialized_end=873
-  _globals['_ANSWER']._serialized_start=876
-  _globals['_ANSWER']._serialized_end=1303
-  _globals['_WELCOME']._serialized_start=1305
-  _globals['_WELCOME']._serialized_end=1382
-  _globals['_OUTCOME']._serialized_start=1384
-  _globals['_OUTCOME']._serialized_end=1457
-  _globals['_REFRESHED']._serialized_start=1459
-  _globals['_REFRESHED']._serialized_end=1493
-  _globals['_KEYRANGE']._serialized_start=1495
-  _globals['_KEYRANGE']._serialized_end=1535
-  _globals['_KEYS']._serialized_start=1537
-  _globals['_KEYS']._serialized_end=1588
-  _globals['_STATUS']._serialized_start=1590
-  _globals['_STATUS']._serialized_end=1612
-  _globals['_TURNSTATE']._serialized_start=1614
-  _globals['_TURNSTATE']._serialized_end=1670
-  _globals['_REFUSAL']._serialized_start=1673
-  _globals['_REFUSAL']._serialized_end=1925
-  _globals['_REFUSAL_REASON']._serialized_start=1754
-  _globals['_REFUSAL_REASON']._serialized_end=1925
+  _globals['_REQUEST']._serialized_end=508
+  _globals['_HELLO']._serialized_start=510
+  _globals['_HELLO']._serialized_end=587
+  _globals['_PROPOSE']._serialized_start=589
+  _globals['_PROPOSE']._serialized_end=671
+  _globals['_REFRESH']._serialized_start=673
+  _globals['_REFRESH']._serialized_end=700
+  _globals['_LEASEKEYS']._serialized_start=702
+  _globals['_LEASEKEYS']._serialized_end=788
+  _globals['_GETSTATUS']._serialized_start=790
+  _globals['_GETSTATUS']._serialized_end=801
+  _globals['_TAKETURN']._serialized_start=804
+  _globals['_TAKETURN']._serialized_end=983
+  _globals['_ENDTURN']._serialized_start=985
+  _globals['_ENDTURN']._serialized_end=1034
+  _globals['_KEEPTURN']._serialized_start=1036
+  _globals['_KEEPTURN']._serialized_end=1067
+  _globals['_ANSWER']._serialized_start=1070
+  _globals['_ANSWER']._serialized_end=1497
+  _globals['_WELCOME']._serialized_start=1499
+  _globals['_WELCOME']._serialized_end=1576
+  _globals['_OUTCOME']._serialized_start=1578
+  _globals['_OUTCOME']._serialized_end=1651
+  _globals['_REFRESHED']._serialized_start=1653
+  _globals['_REFRESHED']._serialized_end=1687
+  _globals['_KEYRANGE']._serialized_start=1689
+  _globals['_KEYRANGE']._serialized_end=1729
+  _globals['_KEYS']._serialized_start=1731
+  _globals['_KEYS']._serialized_end=1782
+  _globals['_STATUS']._serialized_start=1784
+  _globals['_STATUS']._serialized_end=1806
+  _globals['_TURNSTATE']._serialized_start=1808
+  _globals['_TURNSTATE']._serialized_end=1928
+  _globals['_REFUSAL']._serialized_start=1931
+  _globals['_REFUSAL']._serialized_end=2195
+  _globals['_REFUSAL_REASON']._serialized_start=2012
+  _globals['_REFUSAL_REASON']._serialized_end=2195
 # @@protoc_insertion_point(module_scope)

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Request(_message.Message):
-    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "lease_keys", "get_status", "take_turn", "end_turn")
+    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "lease_keys", "get_status", "take_turn", "end_turn", "keep_turn")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -18,6 +18,7 @@ class Request(_message.Message):
     GET_STATUS_FIELD_NUMBER: _ClassVar[int]
     TAKE_TURN_FIELD_NUMBER: _ClassVar[int]
     END_TURN_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TURN_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     timeout_ms: int
     hello: Hello
@@ -27,7 +28,8 @@ class Request(_message.Message):
     get_status: GetStatus
     take_turn: TakeTurn
     end_turn: EndTurn
-    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., lease_keys: _Optional[_Union[LeaseKeys, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurn, _Mapping]] = ..., end_turn: _Optional[_Union[EndTurn, _Mapping]] = ...) -> None: ...
+    keep_turn: KeepTurn
+    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., lease_keys: _Optional[_Union[LeaseKeys, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurn, _Mapping]] = ..., end_turn: _Optional[_Union[EndTurn, _Mapping]] = ..., keep_turn: _Optional[_Union[KeepTurn, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("version", "group", "database", "cluster_id")
@@ -42,12 +44,14 @@ class Hello(_message.Message):
     def __init__(self, version: _Optional[int] = ..., group: _Optional[str] = ..., database: _Optional[str] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
 
 class Propose(_message.Message):
-    __slots__ = ("proposal_id", "command")
+    __slots__ = ("proposal_id", "command", "may_send_back")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
+    MAY_SEND_BACK_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     command: bytes
-    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ...) -> None: ...
+    may_send_back: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., may_send_back: bool = ...) -> None: ...
 
 class Refresh(_message.Message):
     __slots__ = ("by_entry",)
@@ -74,22 +78,36 @@ class GetStatus(_message.Message):
     def __init__(self) -> None: ...
 
 class TakeTurn(_message.Message):
-    __slots__ = ("proposal_id", "longest_ms", "rows", "wanted", "at_once", "seen")
+    __slots__ = ("proposal_id", "longest_ms", "rows", "wanted", "at_once", "patience_ms", "optional", "silence_ms", "holder")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     LONGEST_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     WANTED_FIELD_NUMBER: _ClassVar[int]
     AT_ONCE_FIELD_NUMBER: _ClassVar[int]
-    SEEN_FIELD_NUMBER: _ClassVar[int]
+    PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    OPTIONAL_FIELD_NUMBER: _ClassVar[int]
+    SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     longest_ms: int
     rows: bytes
     wanted: int
     at_once: bool
-    seen: int
-    def __init__(self, proposal_id: _Optional[bytes] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., seen: _Optional[int] = ...) -> None: ...
+    patience_ms: int
+    optional: bool
+    silence_ms: int
+    holder: str
+    def __init__(self, proposal_id: _Optional[bytes] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., patience_ms: _Optional[int] = ..., optional: bool = ..., silence_ms: _Optional[int] = ..., holder: _Optional[str] = ...) -> None: ...
 
 class EndTurn(_message.Message):
+    __slots__ = ("proposal_id", "keep_rows")
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    KEEP_ROWS_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    keep_rows: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., keep_rows: bool = ...) -> None: ...
+
+class KeepTurn(_message.Message):
     __slots__ = ("proposal_id",)
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
@@ -168,14 +186,22 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class TurnState(_message.Message):
-    __slots__ = ("begun", "index", "taken")
+    __slots__ = ("begun", "index", "taken", "waiting", "wanted", "why", "stopping")
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TAKEN_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    STOPPING_FIELD_NUMBER: _ClassVar[int]
     begun: bool
     index: int
     taken: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, begun: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ...) -> None: ...
+    waiting: bool
+    wanted: bool
+    why: str
+    stopping: bool
+    def __init__(self, begun: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., why: _Optional[str] = ..., stopping: bool = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "message")
@@ -191,6 +217,7 @@ class Refusal(_message.Message):
         MALFORMED: _ClassVar[Refusal.Reason]
         STOPPED_APPLYING: _ClassVar[Refusal.Reason]
         NOT_POSSIBLE: _ClassVar[Refusal.Reason]
+        LOCKED: _ClassVar[Refusal.Reason]
     UNSPECIFIED: Refusal.Reason
     UNAVAILABLE: Refusal.Reason
     UNCERTAIN: Refusal.Reason
@@ -201,6 +228,7 @@ class Refusal(_message.Message):
     MALFORMED: Refusal.Reason
     STOPPED_APPLYING: Refusal.Reason
     NOT_POSSIBLE: Refusal.Reason
+    LOCKED: Refusal.Reason
     REASON_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     reason: Refusal.Reason

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import OperationalError
 
 from raftdjango.applier import OUTCOME_GRACE_MS
-from raftdjango.client import INTERRUPTED, Outcome, channel_pb2, idle, key_pipes
+from raftdjango.client import INTERRUPTED, LockedOut, Outcome, channel_pb2, idle
 from raftdjango.client.absence import GRACE_S, Absence, never_answers, other_user
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.stream import ConnectionLost, Stream
@@ -26,26 +26,22 @@ from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
-    ReplicationError,
     TransactionTooLarge,
 )
-from raftdjango.writeset import Claimed, VerdictKind, Wanted, decode_command, decode_verdict
-from raftdjango.writeset.claims import encode_claims
+from raftdjango.writeset import VerdictKind, decode_command, decode_verdict
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.writeset import Claim
 
 CHANNEL_VERSION = 1
 RECONNECT_S_MIN = 0.01
 RECONNECT_S_MAX = 0.5
 ANSWER_GRACE_S = 1.0
 """The node answers at the deadline; so much longer the client waits for that answer."""
-END_TURN_S = 0.5
-"""For giving a turn or claims back; they end by themselves soon after."""
+UNLOCK_S = 0.001
+"""Locks end with their raftnode, so the client does not wait for the next one to give them back."""
 NOTHING_WRITTEN = "Nothing was written: "
 """Raftnodes begin with it, too."""
 
@@ -77,8 +73,8 @@ class SocketClient:
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None
         self._pool = (self._folder, self._group, str(self._database)) if pooled else None
-        self._has_claimed = False
-        """Since the last `close`, which ends claims by ending the connection."""
+        self._tokens: set[bytes] = set()
+        """The transactions that may have locks.  `close` ends these by ending the connection."""
         self._lock = threading.RLock()
         self._is_asking = self._was_interrupted = False
         self._cluster_time_ms = 0
@@ -111,6 +107,7 @@ class SocketClient:
         command: bytes,
         *,
         timeout_s: float,
+        may_send_back: bool = False,
     ) -> Outcome:
         """See `NodeClient.propose`."""
         if len(command) > self.transaction_bytes_max:
@@ -121,10 +118,12 @@ class SocketClient:
         request = channel_pb2.Request()
         propose = request.propose
         propose.proposal_id, propose.command = proposal_id, command
+        propose.may_send_back = may_send_back
         try:
             answer = self._request(request, timeout_s)
         except Doubt as doubt:
             raise self._uncertain(proposal_id, command, doubt) from doubt
+        self._tokens.discard(proposal_id)
         outcome = answer.outcome
         verdict = decode_verdict(outcome.verdict)
         if verdict.kind is VerdictKind.EXPIRED:
@@ -143,79 +142,26 @@ class SocketClient:
         request.refresh.by_entry = by_entry
         return self._ask_read(request, timeout_s).refreshed.applied_index
 
-    def lease_keys(
-        self,
-        table: str,
-        count: int,
-        *,
-        timeout_s: float,
-        after: int = 0,
-        above: int = 0,
-        exact: bool = False,
-    ) -> range:
-        """See `NodeClient.lease_keys`."""
-        request = channel_pb2.Request()
-        lease = request.lease_keys
-        lease.table, lease.count, lease.exact = table, count, exact
-        lease.after, lease.above = after, above
-        block = self._ask_read(request, timeout_s).keys.range
-        return range(block.first, block.first + block.count)
+    def lock(self, take: channel_pb2.TakeTurn, *, timeout_s: float) -> channel_pb2.TurnState:
+        """See `NodeClient.lock`."""
+        self._tokens.add(take.proposal_id)
+        return self._ask_read(channel_pb2.Request(take_turn=take), timeout_s).turn
 
-    def offered_key(self, table: str, *, after: int) -> int:
-        """See `NodeClient.offered_key`."""
-        self._take_idle()
-        # Only the node's welcome says that it serves this database.
-        return 0 if self._stream is None else key_pipes.take(self._folder, table, after=after)
-
-    def claim(
-        self,
-        proposal_id: bytes,
-        rows: Sequence[Claim],
-        *,
-        timeout_s: float,
-        longest_s: float = 0,
-        wanted: Wanted = Wanted.WAIT,
-        until_applied: bool = True,
-        seen: int = 0,
-    ) -> Claimed:
-        """See `NodeClient.claim`."""
-        if not rows:
-            return Claimed(granted=True)  # On the wire no rows are all of them.
-        self._has_claimed = True
+    def keep(self, token: bytes) -> channel_pb2.TurnState:
+        """See `NodeClient.keep`."""
         request = channel_pb2.Request()
-        take = request.take_turn
-        take.proposal_id = proposal_id
-        take.longest_ms = int(1000 * longest_s)
-        take.rows = encode_claims(rows)
-        take.seen = seen
-        take.wanted = wanted.value
-        take.at_once = not until_applied
-        try:
-            answer = self._ask_read(request, timeout_s).turn
-        except ReplicationError:
-            if self._stream is None:
-                raise  # No raftnode answers, and the commit would wait for it as long again.
-            return Claimed(granted=False)
-        taken = tuple(rows[position] for position in answer.taken)
-        return Claimed(answer.begun, answer.index, taken)
+        request.keep_turn.proposal_id = token
+        return self._ask_read(request, ANSWER_GRACE_S).turn
 
-    def take_turn(self, proposal_id: bytes, *, timeout_s: float, longest_s: float = 0) -> bool:
-        """See `NodeClient.take_turn`."""
-        self._has_claimed = True
+    def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
+        """See `NodeClient.unlock`."""
         request = channel_pb2.Request()
-        request.take_turn.proposal_id = proposal_id
-        request.take_turn.longest_ms = int(1000 * longest_s)
-        try:
-            return bool(self._ask_read(request, timeout_s).turn.begun)
-        except ReplicationError:
-            return False  # The block is run all the same, in competition as ever.
-
-    def end_turn(self, proposal_id: bytes) -> None:
-        """See `NodeClient.end_turn`."""
-        request = channel_pb2.Request()
-        request.end_turn.proposal_id = proposal_id
-        with suppress(ReplicationError, OperationalError):
-            self._ask_read(request, END_TURN_S)
+        request.end_turn.proposal_id, request.end_turn.keep_rows = token, keep_rows
+        if self._stream is not None:  # Else they have ended with the connection.
+            with suppress(OperationalError):
+                self._ask_read(request, UNLOCK_S)
+        if not keep_rows:
+            self._tokens.discard(token)
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:
         """See `NodeClient.status`."""
@@ -228,8 +174,8 @@ class SocketClient:
         """See `NodeClient.close`."""
         with self._lock:
             stream = self._stream
-            if stream is None or self._pool is None or self._has_claimed or self._is_asking:
-                self._has_claimed = False
+            if stream is None or self._pool is None or self._tokens or self._is_asking:
+                self._tokens.clear()
                 self._disconnect()
                 return
             self._stream = None
@@ -286,7 +232,9 @@ class SocketClient:
                     return channel_pb2.Answer()
                 request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
                 sent = True
-                answer = self._ask(stream, request, deadline + ANSWER_GRACE_S)
+                # The node answers a request that may do without the lock at once, whether it waits or not.
+                answer_by = time.monotonic() if request.take_turn.optional else deadline
+                answer = self._ask(stream, request, answer_by + ANSWER_GRACE_S)
                 if answer.WhichOneof("body") != "refusal":
                     return answer
                 why = self._refused(answer.refusal, doubtful=doubtful)
@@ -294,6 +242,8 @@ class SocketClient:
                 self._disconnect()
                 doubtful = doubtful or sent
                 why = str(lost)
+            except LockedOut:
+                raise
             except BaseException:
                 self._disconnect()  # perhaps in the middle of a frame
                 raise
@@ -352,6 +302,10 @@ class SocketClient:
         reason, message = refusal.reason, refusal.message
         if reason == Reason.BUSY:
             return f"the raftnode is busy: {message}"
+        if reason == Reason.LOCKED:
+            if not doubtful:
+                raise LockedOut
+            return message
         if reason == Reason.STOPPING:
             self._disconnect()
             return message

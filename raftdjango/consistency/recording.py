@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
+from raftdjango.client import LockedOut
 from raftdjango.exceptions import ClusterUnavailable, TransactionTooLarge
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ def proposing(proposal_id: bytes) -> Iterator[None]:
         record.undecided.add(proposal_id)
     try:
         yield
-    except (ClusterUnavailable, TransactionTooLarge):
+    except (ClusterUnavailable, TransactionTooLarge, LockedOut):
         _decided(records, proposal_id)
         raise
     # After any other error (`CommitUncertain`, an interruption) it may have been made.

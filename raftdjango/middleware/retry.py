@@ -7,7 +7,6 @@ run twice, nothing that it wrote was committed, and its changes to the request c
 from __future__ import annotations
 
 import logging
-from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
@@ -21,8 +20,7 @@ from raftdjango.consistency.recording import Record, recording
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.marks import choice_of
 from raftdjango.middleware.undo import Undo
-from raftdjango.transaction.exclusive import in_turn
-from raftdjango.transaction.retry import prepare_next
+from raftdjango.transaction.retry import immediate, prepare_next
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,7 +50,7 @@ class RetryMiddleware:
     """Idempotent by the definition of HTTP."""
     attempts: ClassVar[int] = 5
     exclusive_after: ClassVar[int] = 3
-    """Conflicts after which the view runs in an exclusive turn; see `atomic_retry`."""
+    """Conflicts after which the view runs in the mode IMMEDIATE; see `atomic_retry`."""
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self.get_response = get_response
@@ -66,24 +64,25 @@ class RetryMiddleware:
             return self._answer_async(request)
         run = Run(request)
         while True:
-            with ExitStack() as turn:
-                self._begin(run, turn)
-                with recording() as run.written:
-                    response = self.get_response(request)
+            self._begin(run)
+            with (
+                immediate(None, when=run.attempt > self.exclusive_after),
+                recording() as run.written,
+            ):
+                response = self.get_response(request)
             if run.conflict is None:
                 return response
 
     async def _answer_async(self, request: HttpRequest) -> HttpResponseBase:
         run = Run(request)
         while True:
-            turn = ExitStack()
             # Where synchronous views, and what asynchronous ones ask the database, run as well.
-            await sync_to_async(self._begin)(run, turn)
-            try:
-                with recording() as run.written:
-                    response: HttpResponseBase = await self.get_response(request)
-            finally:
-                await sync_to_async(turn.close)()
+            await sync_to_async(self._begin)(run)
+            with (
+                immediate(None, when=run.attempt > self.exclusive_after),
+                recording() as run.written,
+            ):
+                response: HttpResponseBase = await self.get_response(request)
             if run.conflict is None:
                 return response
 
@@ -117,7 +116,7 @@ class RetryMiddleware:
         run.conflict = error
         return HttpResponse(status=503)  # No client sees it.
 
-    def _begin(self, run: Run, turn: ExitStack) -> None:
+    def _begin(self, run: Run) -> None:
         aliases = replicated_aliases()
         only = connections[aliases[0]] if len(aliases) == 1 else None
         if run.conflict is not None:
@@ -125,9 +124,6 @@ class RetryMiddleware:
             prepare_next(only, run.conflict, run.attempt)
             run.undo()
         run.begin()
-        turns = run.attempt - self.exclusive_after
-        if turns > 0 and only is not None:
-            turn.enter_context(in_turn(only, defeats=turns - 1))
 
 
 class Run:

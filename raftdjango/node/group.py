@@ -19,7 +19,6 @@ from raftcore.messages import AppendEntries, Message
 from raftcore.storage.wal import SEGMENT_BYTES
 from raftcore.types import Role
 from raftdjango.applier.restoring import FileMissing
-from raftdjango.client.key_pipes import KeyPipes
 from raftdjango.node.channel.server import Channel
 from raftdjango.node.channel.sessions import WorkerSession
 from raftdjango.node.consensus.applier_runner import ApplierRunner
@@ -32,8 +31,9 @@ from raftdjango.node.copies.comparing import Comparing
 from raftdjango.node.copies.giving import Copies
 from raftdjango.node.data_dir import with_cluster, write_identity
 from raftdjango.node.database import sync_database
+from raftdjango.node.earlier_workers import Leases
 from raftdjango.node.forming.driver import Formation
-from raftdjango.node.handing_over import hand_over, hand_over_to, until
+from raftdjango.node.handing_over import ask_to_lead, hand_over, until
 from raftdjango.node.levels import Levels
 from raftdjango.node.limits import (
     APPLY_QUEUE_BYTES_MAX,
@@ -45,11 +45,10 @@ from raftdjango.node.peers.peer_pb2 import ForwardAnswer, MemberFacts, Turn
 from raftdjango.node.peers.port import Forward
 from raftdjango.node.room import is_full, shortage
 from raftdjango.node.status import group_status, lock_holder, not_ready_reason
-from raftdjango.node.writes.claims import Claims
 from raftdjango.node.writes.forwards import Forwards
 from raftdjango.node.writes.intake import Intake, NotAppended, Placement
-from raftdjango.node.writes.leases import Leases
 from raftdjango.node.writes.proposals import SWEEP_S, Proposals, Reason, Refusal
+from raftdjango.write_lock.node import Locks
 from raftdjango.writeset import LEVEL, member_name
 
 if TYPE_CHECKING:
@@ -90,7 +89,7 @@ class Group:
     proposals: Proposals
     reads: IndexReads
     transport: PeerTransport
-    claims: Claims
+    locks: Locks
     forming: Forming
 
     def __init__(
@@ -161,7 +160,6 @@ class Group:
             on_fault=self._on_applier_fault,
             name=f"raft-apply-{self.name}",
             now=self.now,
-            on_foreseen=lambda foreseen: self.proposals.on_foreseen(foreseen),
         )
         self.winners = self.applier.winners
         self.core = opened.core
@@ -194,23 +192,16 @@ class Group:
             command_bytes_max=self.command_bytes_max,
             overloaded=self._is_overloaded,
             now_ms=monotonic_ms,
-            held_back=lambda *proposal: self.claims.keeper.holds_back(*proposal),
+            admit=lambda *proposal: self.locks.keeper.admit(*proposal),
         )
-        self.claims = Claims(self, call_later=loop.call_later)
+        self.locks = Locks(self, election_timeout_s=opened.settings.election_timeout_ms / 1000)
         self.forwards = Forwards(self)
         self.leader_facts = LeaderFacts()
         self.levels = Levels(opened.state.level)
-        held_up = partial(lock_holder, self, opened)
-        self.proposals = Proposals(self, now=self.now, held_up=held_up)
+        self.proposals = Proposals(self, now=self.now, held_up=self.held_up)
         barriers = BarrierReads(self.proposals, cluster_time_ms=self.cluster_time_ms, now=self.now)
-        self.reads = IndexReads(self, barriers, now=self.now, held_up=held_up)
-        self._key_pipes = KeyPipes(opened.group_dir)
-        self.leases = Leases(
-            self.proposals,
-            cluster_time_ms=self.cluster_time_ms,
-            now=self.now,
-            pipes=self._key_pipes,
-        )
+        self.reads = IndexReads(self, barriers, now=self.now, held_up=self.held_up)
+        self.leases = Leases(self.proposals, cluster_time_ms=self.cluster_time_ms)
         self.forming = opened.forming
         self.formation = Formation(opened.forming, self.proposals, on_formed=self._on_formed)
         self.formation.recall(
@@ -241,6 +232,8 @@ class Group:
 
     async def stop(self) -> None:
         """Hand leadership over, let what is under way end, then stop.  Bounded in time."""
+        self.locks.drain()
+        await until(lambda: not self.locks.is_held_here, DRAIN_S)
         self.stopping = True
         refusal = Refusal(
             Reason.STOPPING, f"Node {self.machine} is being stopped; nothing was taken."
@@ -264,7 +257,6 @@ class Group:
         if self._ticker is not None:
             self._ticker.cancel()
         self.consensus.stop()
-        self._key_pipes.close()
         await self.channel.stop()
         if self._started:
             self._started = False
@@ -330,7 +322,16 @@ class Group:
         """What `raftctl status --json` prints."""
         return group_status(self, self._opened)
 
-    # -- as proposals and reads see it ---------------------------------------------------------
+    # -- as proposals, reads and locks see it --------------------------------------------------
+
+    @property
+    def last_index(self) -> int:
+        """The last entry in this node's log."""
+        return self.core.last_index
+
+    def held_up(self) -> str:
+        """Name the process that keeps this node from applying entries; empty if none does."""
+        return lock_holder(self, self._opened)
 
     @property
     def commit_index(self) -> int:
@@ -348,12 +349,26 @@ class Group:
         placement = self._intake.append(proposal_id, command)
         if not isinstance(placement, NotAppended):
             self.consensus.touch()
-            self.claims.keeper.appended(proposal_id, placement[0], command)
+            self.locks.keeper.appended(proposal_id, placement[0], command)
         return placement
 
     def forward(self, to: str, proposal_id: bytes, command: bytes) -> None:
         """Send a proposal to the leader."""
         self.transport.send(to, Forward(proposal_id=proposal_id, command=command))
+
+    def let_go(self, proposal_id: bytes) -> None:
+        """Try again to append a proposal that was held back for a lock."""
+        self.forwards.let_go(proposal_id)
+        self.proposals.place(proposal_id)
+
+    def send_back(self, proposal_id: bytes) -> None:
+        """Tell the node of a proposal that was held back for a lock that it is not appended."""
+        self.forwards.send_back(proposal_id)
+        self.proposals.on_locked(proposal_id, was_handed=False)
+
+    def send_turn(self, to: str, item: Turn) -> None:
+        """Send a message about locks to a peer."""
+        self.transport.send(to, item)
 
     # -- as the transport sees it --------------------------------------------------------------
 
@@ -365,12 +380,14 @@ class Group:
                 if not (type(item) is AppendEntries and item.entries and self._is_overloaded()):
                     self.consensus.receive(item)
             elif isinstance(item, Forward):
-                self.group_commit.add(partial(self._on_forward, sender, item), len(item.command))
+                forward = partial(self._on_forward, sender, item)
+                is_holders = item.proposal_id == self.locks.keeper.holder
+                self.group_commit.add(forward, len(item.command), at_once=is_holders)
             elif isinstance(item, ForwardAnswer):
                 self._on_forward_answer(item)
             elif isinstance(item, Turn):
                 self.consensus.hurry(sender)
-                self.claims.on_turn(sender, item)
+                self.locks.on_turn(sender, item)
             elif isinstance(item, MemberFacts):
                 self.leader_facts.hear(sender, item, monotonic_ms())
                 self._on_facts(item)
@@ -392,6 +409,7 @@ class Group:
     def on_gone(self, peer: str) -> None:
         """Nothing connects this node with the peer."""
         self.consensus.peer_gone(peer)
+        self.locks.keeper.forget_node(peer)
 
     def on_no_member(self, applied_index: int) -> None:
         """This machine was removed while it was away, unless the other one is behind."""
@@ -403,6 +421,8 @@ class Group:
 
     def _on_facts(self, facts: MemberFacts) -> None:
         self.compaction.hold(facts.held)
+        if facts.members and facts.term == self.term and not facts.write_lock:
+            ask_to_lead(self)
         for member in facts.members:
             # The leader may not know yet that this node has taken one.
             lacks = member.id == self.node_id and member.copy_from > self.applied_index
@@ -416,6 +436,8 @@ class Group:
     def _on_forward_answer(self, item: ForwardAnswer) -> None:
         if item.result == ForwardAnswer.ACCEPTED:
             self.proposals.on_accepted(item.proposal_id, item.term, item.index)
+        elif item.result == ForwardAnswer.LOCKED:
+            self.proposals.on_locked(item.proposal_id, was_handed=True)
         else:
             too_large = item.result == ForwardAnswer.TOO_LARGE
             self.proposals.on_refused(item.proposal_id, too_large=too_large)
@@ -445,11 +467,10 @@ class Group:
             if applied.proposal_id is not None:
                 self._intake.applied(applied.proposal_id)
         if batch.hand_over_to not in {"", self.node_id} and self.role is Role.LEADER:
-            hand_over_to(self, batch.hand_over_to)
-        self.leases.overtaken(batch.given_keys)
+            self.give_way(batch.hand_over_to)
         self.proposals.on_applied(batch)
         self.levels.level = batch.level
-        self.claims.on_applied()
+        self.locks.on_applied()
         self.consensus.applied(batch.last_index)
 
     def _on_role(self, change: RoleChanged) -> None:
@@ -467,7 +488,7 @@ class Group:
             member_name(change.leader) if change.leader else "none known",
         )
         self._intake.forget()
-        self.claims.on_leader()
+        self.locks.on_leader(self.core.membership.voters)
         self.forwards.let_all_go()
         self.proposals.on_leader()
         self.reads.on_leader()
@@ -489,7 +510,7 @@ class Group:
         logger.critical("Group %s, node %s: %s.", self.name, self.machine, self.disk_full)
         self._refuse(f"Nothing was written: on node {self.machine} {self.disk_full}.")
         # What a leader does for the others it often learns from its own database.
-        self._giving_way = asyncio.ensure_future(hand_over(self))
+        self.give_way()
 
     async def wait_for_room(self, stop: asyncio.Event) -> None:
         """Of a group that was given up, and cannot be opened anew on a full disk: tell workers why."""
@@ -527,7 +548,11 @@ class Group:
         """Take no writes until the group is opened anew; the log goes on, for the others."""
         logger.critical("Group %s, node %s: %s.", self.name, self.machine, why)
         self._refuse(f"Nothing was written: on node {self.machine} {why}.")
-        self._giving_way = asyncio.ensure_future(hand_over(self))
+        self.give_way()
+
+    def give_way(self, to: str | None = None) -> None:
+        """Begin to hand leadership over, to this member or to any."""
+        self._giving_way = asyncio.ensure_future(hand_over(self, to))
 
     def _refuse(self, why: str) -> None:
         refusal = Refusal(Reason.STOPPED_APPLYING, why)
@@ -589,8 +614,7 @@ class Group:
             self.proposals.sweep()
         if len(self.reads):
             self.reads.sweep()
-        if len(self.claims):
-            self.claims.sweep()
+        self.locks.sweep()
         self._ticks += 1
         if self._ticks % FORM_TICKS == 0 or not self._was_ready:
             self._lead()
@@ -643,6 +667,7 @@ class Group:
         def refreshed(end: int | Refusal) -> None:
             self._is_catching_up = False
             self.has_caught_up = not isinstance(end, Refusal)
+            self.locks.on_applied()
 
         self.reads.refresh(deadline=self.now() + CATCH_UP_S, refreshed=refreshed)
 

@@ -1,5 +1,5 @@
-"""Another node takes over leadership: at the end of a clean stop, when an operator wants it, and where one
-machine leads more of the databases than its share."""
+"""Another node takes over leadership: at the end of a clean stop, when an operator wants it, where one
+machine leads more of the databases than its share, and where the leader is of a release without the write lock."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from raftcore.errors import NotLeader, TransferRefused
+from raftcore.messages import TimeoutNow
 from raftcore.types import Role
 from raftdjango.node.consensus.loop import monotonic_ms
-from raftdjango.node.limits import TRANSFER_S
-from raftdjango.writeset import member_name
+from raftdjango.node.limits import DRAIN_S, TRANSFER_S
+from raftdjango.writeset import MEMBERS_LEVEL, HandOver, member_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -27,14 +28,21 @@ HEARD_MS = 1000
 logger = logging.getLogger("raftdjango.node")
 
 
-async def hand_over(group: Group) -> None:
-    """Have another node lead, if this one does and another can; bounded in time."""
-    term = group.term
+async def hand_over(group: Group, to: str | None = None) -> None:
+    """Have that member lead, or any, once the holder of the write lock is done; bounded in time."""
+    term, keeper = group.term, group.locks.keeper
     if group.role is not Role.LEADER:
         return
+    keeper.pause(DRAIN_S + TRANSFER_S)
+    await until(lambda: keeper.holder is None, DRAIN_S)
     try:
-        group.core.transfer_leadership(None, monotonic_ms())
-    except (NotLeader, TransferRefused):
+        group.core.transfer_leadership(to, monotonic_ms())
+    except (NotLeader, TransferRefused) as refusal:
+        keeper.pause(0)
+        if to is not None:
+            logger.warning(
+                "Group %s: %s does not take leadership over: %s", group.name, to, refusal
+            )
         return
     group.consensus.touch()
     if await until(lambda: group.role is not Role.LEADER, TRANSFER_S):
@@ -44,15 +52,16 @@ async def hand_over(group: Group) -> None:
         logger.warning("Group %s: no other node took leadership over in time.", group.name)
 
 
-def hand_over_to(group: Group, member: str) -> None:
-    """Begin to have this member lead; it stays as it is if that one cannot."""
-    try:
-        group.core.transfer_leadership(member, monotonic_ms())
-    except (NotLeader, TransferRefused) as refusal:
-        logger.warning(
-            "Group %s: %s does not take leadership over: %s", group.name, member, refusal
-        )
-    group.consensus.touch()
+def ask_to_lead(group: Group) -> None:
+    """Take over from a leader of an earlier release, which lets leases of keys pass the holder of the write lock."""
+    can_lead = group.node_id in group.core.membership.voters and group.proposals.closed is None
+    if not can_lead or not group.has_caught_up or group.leader is None:
+        return
+    if group.level >= MEMBERS_LEVEL:
+        group.proposals.submit_own(HandOver(group.node_id))
+    else:
+        # The first release hands over only when it stops.  An election is safe at any time.
+        group.consensus.receive(TimeoutNow(group.term, group.leader))
 
 
 def spread(groups: Collection[Group]) -> None:
@@ -73,7 +82,7 @@ def spread(groups: Collection[Group]) -> None:
     ]
     least = min(voters, key=lambda voter: counts[member_name(voter)], default=None)
     if least is not None and counts[member_name(status.node_id)] - counts[member_name(least)] > 1:
-        hand_over_to(group, least)
+        group.give_way(least)
 
 
 async def until(condition: Callable[[], bool], timeout_s: float) -> bool:

@@ -27,30 +27,24 @@ CHANNEL_INPUT_BYTES_MAX = 256 * 1024 * 1024
 CHANNEL_REQUESTS_MAX = 256
 """Unanswered requests of one connection."""
 
-KEY_LEASE_COUNT_MIN = 16
-KEY_LEASE_COUNT_MAX = 8192
-KEY_BLOCK_COUNT_MAX = 1024 * 1024
-"""Keys that one request may ask for."""
-KEY_TABLES_MAX = 4096
-"""Tables with a lease of their own."""
 REFRESHES_MAX = 8192
 """Waiters for a read index; they share rounds, so each costs a callback only."""
-CLAIMING_BLOCKS_MAX = 1024
-"""Blocks that have claims or wait for them, at the leader and on each node; more are refused them."""
-CLAIMED_ROWS_MAX = 5000
-"""Rows that one request may claim: at the leader each takes a microsecond or two of the loop."""
-CLAIMED_ROWS_TOTAL_MAX = 200_000
-"""Rows that all blocks have or wait for, at the leader."""
-CLAIM_BYTES_MAX = 512 * 1024
+LOCKING_MAX = 8192
+"""Transactions that have locks or wait for them, at the leader and on each node; more are refused."""
+LOCKED_ROWS_MAX = 5000
+"""Rows that one request may lock: at the leader each takes a microsecond or two of the loop."""
+LOCKED_ROWS_TOTAL_MAX = 200_000
+"""Rows that all transactions have or wait for, at the leader."""
+LOCK_BYTES_MAX = 512 * 1024
 """Bytes of the rows in one request."""
 HELD_FORWARDS_MAX = 4096
-"""Other nodes' proposals that a leader keeps until a block is over; beyond it, it answers busy."""
+"""Other nodes' proposals that a leader keeps until a lock is free; beyond it, it answers busy."""
 HELD_BYTES_MAX = 64 * 1024 * 1024
 """Bytes of those."""
 TRANSFER_S = 2.0
 """How long a clean stop waits for another node to take over leadership."""
 DRAIN_S = 2.0
-"""How long a clean stop waits for proposals that are under way."""
+"""How long a clean stop or a handover waits for the holder of the write lock, and for proposals under way."""
 DISK_STALL_S = 5.0
 """A leader whose own disk has not answered for so long hands leadership over."""
 

@@ -10,6 +10,7 @@ import logging
 import random
 import sqlite3
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcore import Config, Membership, RaftCore
@@ -21,9 +22,9 @@ from raftdjango.node.address import check_address
 from raftdjango.node.consensus.loop import monotonic_ms
 from raftdjango.node.data_dir import check_socket_path, open_identity
 from raftdjango.node.database import check_file, check_state, read_members, remember_shown
+from raftdjango.node.earlier_workers import applier_waits
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.forming.decisions import Forming
-from raftdjango.right_of_way.order import FILE_NAME, RightOfWay
 from raftdjango.rights import closed, explained, this_user
 
 if TYPE_CHECKING:
@@ -55,7 +56,6 @@ class OpenedGroup:
     store: WriteAheadLog
     connection: sqlite3.Connection
     applier: Applier
-    right_of_way: RightOfWay
     core: RaftCore
     forming: Forming
     state: AppliedState
@@ -93,7 +93,7 @@ def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> N
 def check_rights(group_dir: Path, database: Path) -> None:
     """Refuse files of another user, such as a first start by root leaves."""
     log = group_dir / "log"
-    files = [group_dir.parent / "lock", group_dir, group_dir / FILE_NAME, log, log / "lock"]
+    files = [group_dir.parent / "lock", group_dir, log, log / "lock"]
     files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
     for path in files:
         if place := closed(path, to_make=True):
@@ -128,10 +128,10 @@ def _open_with(
 ) -> OpenedGroup:
     name = identity.group
     group_dir = settings.group_dir(name)
-    right_of_way = RightOfWay.open(group_dir)
     try:
         connection = open_database(database)
-        applier = Applier(connection, waiting=right_of_way.wanted, patience_s=APPLIER_PATIENCE_S)
+        waiting = partial(applier_waits, group_dir)
+        applier = Applier(connection, waiting=waiting, patience_s=APPLIER_PATIENCE_S)
         applier.prepare()
     except (sqlite3.Error, EnvironmentFault) as error:
         raise StartRefused(f"Database file {database} cannot be used: {error}") from error
@@ -155,7 +155,6 @@ def _open_with(
             store=store,
             connection=connection,
             applier=applier,
-            right_of_way=right_of_way,
             node_id=node_id,
             core=_core(settings, node_id, store, applier.state.applied_index),
             forming=Forming(

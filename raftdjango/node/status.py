@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.node.consensus.loop import monotonic_ms
 from raftdjango.node.limits import DISK_STALL_S
-from raftdjango.right_of_way.holders import foreign_holder
+from raftdjango.node.local_lock import process_with_lock
 from raftdjango.writeset import MemberRole, member_name
 
 if TYPE_CHECKING:
@@ -121,9 +121,8 @@ def lock_holder(group: Group, opened: OpenedGroup) -> str:
     since = group.applier.locked_since
     if not since or time.monotonic() - since < LOCK_WAIT_S:
         return ""
-    holders = opened.right_of_way.holders()
-    holder = holders[0] if holders else foreign_holder(opened.database)
-    return str(holder) if holder else "an unknown process"
+    # The holder of the cluster's write lock may keep it: only entries that change no rows wait for it.
+    return "" if group.locks.is_held_here else process_with_lock(opened.database)
 
 
 def group_status(group: Group, opened: OpenedGroup) -> dict[str, Any]:
@@ -172,14 +171,6 @@ def group_status(group: Group, opened: OpenedGroup) -> dict[str, Any]:
             "apply_bytes": group.applier.pending_bytes,
             "connections": len(group.channel),
         },
-        "turns": {
-            "holder": group.claims.keeper.holder,
-            "waiting": len(group.claims.keeper),
-            "held": len(group.forwards),
-            "granted": group.claims.keeper.granted,
-            "timed_out": group.claims.keeper.timed_out,
-            "rows": group.claims.keeper.rows,
-            "longest_s": round(group.claims.keeper.longest_s, 3),
-        },
+        "turns": group.locks.keeper.status(),
         "write_lock_holder": lock_holder(group, opened) or None,
     }

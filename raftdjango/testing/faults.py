@@ -91,8 +91,6 @@ class Injection:
         apply: Callable[[], Outcome],
     ) -> Outcome:
         """What the commit comes to; `apply` makes it after all."""
-        if self.before is not None:
-            _elsewhere(self.before)
         if self.fault is Fault.UNAVAILABLE:
             raise ClusterUnavailable(f"Nothing was written: no majority answered {INJECTED}.")
         if self.fault is Fault.UNCERTAIN:
@@ -191,7 +189,12 @@ def _settle(using: str) -> None:
 
 
 def pass_on(
-    using: str, command: bytes, applied_index: Callable[[], int], apply: Callable[[], Outcome]
+    using: str,
+    command: bytes,
+    *,
+    applied_index: Callable[[], int],
+    apply: Callable[[], Outcome],
+    unlock: Callable[[], None],
 ) -> Outcome:
     """Apply a command, or do what was injected instead; called by what stands in for the node."""
     if using not in _injections or getattr(_winners, "spared", False):
@@ -200,6 +203,9 @@ def pass_on(
     injection = _next(using) if isinstance(decoded.body, WriteSet) else None
     if injection is None:
         return apply()
+    if injection.before is not None:
+        unlock()  # The other thread's write is to come first.
+        _elsewhere(injection.before)
     return injection.meet(using, decoded, applied_index, apply)
 
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 from asgiref.sync import iscoroutinefunction
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
+from raftdjango.backends.sqlite3.transactions import modes
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.transaction.exclusive import EXCLUSIVE_AFTER, in_turn
 from raftdjango.transaction.serializable import serializable
 from raftdjango.transaction.waiting import wait_applied
 
@@ -31,6 +31,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 ATTEMPTS = 10
+EXCLUSIVE_AFTER = 5
+"""After so many conflicts the block runs in the mode IMMEDIATE."""
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.01, 1.0
 """Longest random pause after the first conflict; it doubles after each."""
 WINNER_WAIT_S_MAX = 5.0
@@ -60,8 +62,7 @@ def atomic_retry(
 
     With or without arguments: `@atomic_retry`, `@atomic_retry(using="other", attempts=3)`.
     `attempts` counts all runs; the last one's conflict is raised.  After `exclusive_after` conflicts
-    the block runs in an exclusive turn, while no node writes anything else: for two seconds at
-    most, twice as long in each further turn, up to four fifths of `COMMIT_TIMEOUT_S`.
+    the block runs in the mode IMMEDIATE, so that others wait for it.
     0: at once; None: never.  Never inside another atomic block of the same database: only
     the outermost block can be run again.  `serializable`: the block is a `serializable()` one.
     """
@@ -117,12 +118,8 @@ class Retry:
         _refuse_nested(function, connection)
         committed: list[bool] = []
         for attempt in range(1, self.attempts + 1):
-            turns = attempt - self.exclusive_after
             try:
-                with (
-                    in_turn(connection, defeats=turns - 1) if turns > 0 else nullcontext(),
-                    self._block(),
-                ):
+                with immediate(self.using, when=attempt > self.exclusive_after), self._block():
                     _note_commit(connection, committed)
                     result = function(*args, **kwargs)
                     if inspect.isawaitable(result):
@@ -141,6 +138,11 @@ class Retry:
     def _block(self) -> AbstractContextManager[object]:
         block = serializable if self.serializable else transaction.atomic
         return block(using=self.using, durable=self.durable)
+
+
+def immediate(alias: str | None, *, when: bool) -> AbstractContextManager[None]:
+    """Have the transactions inside take the write lock at their beginning, if `when` is true."""
+    return modes.choose(modes.Mode(modes.IMMEDIATE), alias) if when else nullcontext()
 
 
 def _note_commit(connection: BaseDatabaseWrapper, committed: list[bool]) -> None:
@@ -195,9 +197,6 @@ def prepare_next(
     if connection is None:
         return
     wait_applied(connection, conflict.log_index, WINNER_WAIT_S_MAX)
-    replication = getattr(connection, "replication", None)
-    if conflict.stale_read and replication is not None:
-        replication.begin_immediate_once()
 
 
 def _name(function: Callable[..., Any]) -> str:

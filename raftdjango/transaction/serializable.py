@@ -1,4 +1,4 @@
-"""`serializable()`: an atomic block that commits only if all that it read is still so."""
+"""`serializable()`: an outermost `atomic()`, under the name that earlier releases needed for it."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction
 from django.db import DEFAULT_DB_ALIAS, NotSupportedError, connections, transaction
-
-from raftdjango.backends.sqlite3.reads.recorder import Recorder
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,11 +25,9 @@ def serializable(using: Callable[P, R], /) -> Callable[P, R]: ...
 @overload
 def serializable(using: str | None = None, *, durable: bool = False) -> Serializable: ...
 def serializable(using: Callable[..., Any] | str | None = None, *, durable: bool = False) -> Any:
-    """An atomic block whose every read is checked at its place in the log: as if it ran alone.
+    """An outermost atomic block.  Every transaction is serializable, so `transaction.atomic()` does the same.
 
-    Context manager and decorator, with or without arguments, as `transaction.atomic()` is.  Raises
-    `TransactionConflict` at its end if another transaction has changed what it read.  Only the outermost
-    block can be serializable; inside it `atomic()` makes savepoints.
+    Context manager and decorator, with or without arguments.
     """
     if callable(using):
         return Serializable(DEFAULT_DB_ALIAS, durable=False)(using)
@@ -68,8 +64,7 @@ class Serializable(ContextDecorator):
     def __enter__(self) -> Self:
         """Begin the block."""
         connection = connections[self.using]
-        replication = getattr(connection, "replication", None)
-        if replication is None:
+        if not hasattr(connection, "replication"):
             raise NotSupportedError(
                 f"serializable() is for replicated databases, and {self.using!r} is none. Use "
                 "transaction.atomic() there."
@@ -78,7 +73,6 @@ class Serializable(ContextDecorator):
         atomic = transaction.Atomic(self.using, savepoint=True, durable=self.durable)
         atomic.__enter__()
         self._open.append(atomic)
-        replication.transaction.recorder = Recorder(replication)
         return self
 
     def __exit__(
@@ -88,20 +82,15 @@ class Serializable(ContextDecorator):
         traceback: TracebackType | None,
     ) -> None:
         """Commit it, or roll it back."""
-        try:
-            self._open.pop().__exit__(kind, error, traceback)
-        finally:
-            connection: Any = connections[self.using]
-            connection.replication.transaction.recorder = None
+        self._open.pop().__exit__(kind, error, traceback)
 
 
 def _refuse_nested(connection: BaseDatabaseWrapper) -> None:
     # Blocks that stand for "no block" in Django's own TestCase do not count.
     if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
         raise transaction.TransactionManagementError(
-            f"serializable() was entered inside an atomic block of {connection.alias!r}, whose reads "
-            "before it were not recorded. Make the outermost block the serializable one; with "
-            "ATOMIC_REQUESTS, exempt the view by non_atomic_requests."
+            f"serializable() was entered inside an atomic block of {connection.alias!r}, and is for the "
+            "outermost block only. Use transaction.atomic(), which is serializable too."
         )
     if not connection.in_atomic_block and not connection.get_autocommit():
         raise transaction.TransactionManagementError(

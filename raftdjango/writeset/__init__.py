@@ -6,7 +6,7 @@ package knows neither Django nor a database.
 
 from __future__ import annotations
 
-from raftdjango.writeset.claims import Claim, Claimed, Wanted
+from raftdjango.writeset.claims import Claim, Wanted
 from raftdjango.writeset.codec import (
     decode_command,
     decode_verdict,
@@ -83,7 +83,6 @@ __all__ = [
     "ChangeMember",
     "ChangeWhere",
     "Claim",
-    "Claimed",
     "Command",
     "Compare",
     "Delete",

@@ -1,12 +1,11 @@
-"""Claims on rows, and which claimed rows a command writes.
+"""Names of locked rows as they travel, and which of these rows a command writes.
 
-The leader keeps claims without reading the database, so a claim names a row by the values in a write-set.
-A claim by primary key and one by unique columns never match, even if they mean the same row.
+The leader keeps row locks without reading the database, so a claim names a row by the values in a write-set.
+This release names rows by their primary key.  Workers of earlier ones also name unique columns.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
 from itertools import groupby
 from operator import itemgetter
@@ -24,8 +23,13 @@ if TYPE_CHECKING:
 
     from raftdjango.writeset.parts import Row
 
-OTHER_BYTES_MAX = 4096
-"""Longer commands are write-sets, or pieces of one."""
+_WRITES = frozenset(
+    {
+        pb.Command.WRITE_SET_FIELD_NUMBER,
+        pb.Command.KEY_LEASE_FIELD_NUMBER,
+        pb.Command.RESTORE_FIELD_NUMBER,
+    }
+)
 COMPARED_MAX = 500
 """Operations of one command that the leader compares one by one, some microseconds each.  If a command has
 more, and writes to a table with claimed rows, it counts as writing all rows."""
@@ -67,18 +71,6 @@ class Wanted(Enum):
     """Those that are free."""
 
 
-@dataclass(frozen=True, slots=True)
-class Claimed:
-    """What became of a request for claims."""
-
-    granted: bool
-    """False: not in time, a deadlock, no leader, or (NOWAIT) taken."""
-    index: int = 0
-    """The database must show the log up to here before the rows are read."""
-    taken: tuple[Claim, ...] = ()
-    """NOWAIT, SKIP: those asked for that others have."""
-
-
 Place = tuple[str, tuple[str, ...], bytes]
 """A claim as it travels and is compared: its values are a MessagePack array."""
 
@@ -108,13 +100,20 @@ def decode_claims(data: bytes) -> list[Place]:
     return places
 
 
-def is_write_set(command: bytes) -> bool:
-    """Whether a command changes users' rows; all others are of no concern to claims."""
-    if len(command) > OTHER_BYTES_MAX:
-        return True
+def is_write(command: bytes) -> bool:
+    """Whether a command changes users' rows or takes keys, so that it must not pass the holder of the write lock.
+
+    Only its first bytes are read: the id, the time of expiry if it has one, and the tag of the body.
+    """
     try:
-        return bool(pb.Command.FromString(command).WhichOneof("body") == "write_set")
-    except DecodeError:
+        at = 2 + command[1]
+        if command[at] >> 3 == pb.Command.EXPIRES_AT_MS_FIELD_NUMBER:
+            at += 1
+            while command[at] & 0x80:
+                at += 1
+            at += 1
+        return command[at] >> 3 in _WRITES
+    except IndexError:
         return True
 
 

@@ -7,9 +7,9 @@ from django.db import connection
 
 from tests.backend.blind_support import lagging, leased, proposed
 from tests.backend.raw_support import lend
-from tests.backend.serial_support import accounts, however_slow
+from tests.backend.serial_support import accounts
 
-__all__ = ["accounts", "however_slow", "lagging", "leased", "lend", "proposed"]
+__all__ = ["accounts", "lagging", "leased", "lend", "proposed"]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import IntegrityError, connection, transaction
 
-from raftdjango.backends.sqlite3.reads import recorder
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.testing.consensus import Consensus
 from raftdjango.transaction import serializable
@@ -66,11 +65,6 @@ def hold_back(block: Callable[[], Any]) -> Entry | None:
         except _HeldBack:
             return held[0]
     return None
-
-
-@pytest.fixture
-def however_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "REPEAT_S_MAX", float("inf"))
 
 
 @pytest.fixture

@@ -48,7 +48,6 @@ class ReplicatedDatabaseWrapperMixin:
     _asked_to_roll_back = False
     _is_manual = False
     """Whether the project has switched autocommit off itself, and not by `atomic()`."""
-    _is_block_open = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._chunk_pool = ChunkPool()
@@ -83,7 +82,7 @@ class ReplicatedDatabaseWrapperMixin:
         try:
             self.replication.attach(connection)
             for pragma in self._init_pragmas():
-                self.replication.transaction.run(partial(connection.execute, pragma))
+                self.replication.transaction.local.run(partial(connection.execute, pragma))
         except BaseException:
             connection.close()
             raise
@@ -109,7 +108,7 @@ class ReplicatedDatabaseWrapperMixin:
     def replicated_cursor(self, factory: type[ReplicatedCursor]) -> ReplicatedCursor:
         """A cursor of that kind, on the present connection."""
         cursor = self.connection.cursor(factory=factory)  # type: ignore[attr-defined]
-        cursor.statements = self.replication.statements
+        cursor.transaction = self.replication.transaction
         return cursor  # type: ignore[no-any-return]
 
     def chunked_cursor(self) -> Any:
@@ -143,7 +142,6 @@ class ReplicatedDatabaseWrapperMixin:
             self.close()  # type: ignore[attr-defined]
 
     def _close(self) -> None:
-        self._is_block_open = False
         self.replication.detach()
         self._chunk_pool.close()
         super()._close()  # type: ignore[misc]
@@ -155,29 +153,27 @@ class ReplicatedDatabaseWrapperMixin:
         was_manual, self._is_manual = self._is_manual, not autocommit
         if autocommit and was_manual:
             with self.wrap_database_errors:  # type: ignore[attr-defined]
-                self.replication.commit()  # As stock SQLite does.
-        elif autocommit and self._is_block_open:
+                self.replication.transaction.commit()  # As stock SQLite does.
+        elif autocommit and self.replication.transaction.is_open:
             self._rollback()  # A signal handler's exception has broken off the block's end.
 
-    def _start_transaction_under_autocommit(self) -> None:
-        self._is_block_open = True
-        self.replication.beginning = True
+    def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
+        """As Django's, which executes BEGIN here for `atomic()`; projects replace the method that does."""
+        before, self.replication.beginning = self.replication.beginning, True
         try:
-            super()._start_transaction_under_autocommit()  # type: ignore[misc]
+            super().set_autocommit(*args, **kwargs)  # type: ignore[misc]
         finally:
-            self.replication.beginning = False
+            self.replication.beginning = before
 
     def _commit(self) -> None:
         if self.connection is not None:  # type: ignore[attr-defined]
             with debug_transaction(self, "COMMIT"), self.wrap_database_errors:  # type: ignore[attr-defined]
-                self.replication.commit()
-        self._is_block_open = False
+                self.replication.transaction.commit()
 
     def _rollback(self) -> None:
         if self.connection is not None:  # type: ignore[attr-defined]
             with debug_transaction(self, "ROLLBACK"), self.wrap_database_errors:  # type: ignore[attr-defined]
-                self.replication.roll_back()
-        self._is_block_open = False
+                self.replication.transaction.roll_back()
 
     @property
     def needs_rollback(self) -> bool:
@@ -187,8 +183,9 @@ class ReplicatedDatabaseWrapperMixin:
         commit, which raises.  Otherwise Django would roll back without a word, and code that had
         caught the conflict would take the block for committed.
         """
-        lost = self.replication.aborted is not None
-        return self._needs_rollback and (self._asked_to_roll_back or not lost)
+        return self._needs_rollback and (
+            self._asked_to_roll_back or not self.replication.is_aborted
+        )
 
     @needs_rollback.setter
     def needs_rollback(self, value: bool) -> None:

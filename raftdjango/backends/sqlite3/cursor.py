@@ -1,4 +1,4 @@
-"""Cursors: every statement goes through the connection's `Statements`, every result is read to its end.
+"""Cursors: every statement goes through the connection's `Transaction`, every result is read to its end.
 
 An unfinished SELECT would pin the snapshot of its whole connection: rows that the applier wrote since,
 one's own included, would not be seen.
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from typing import Self
 
-    from raftdjango.backends.sqlite3.statements.execution import Statements
     from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
     from raftdjango.backends.sqlite3.transactions.script import Answer
+    from raftdjango.backends.sqlite3.transactions.transaction import Transaction
 
 _STORED = frozenset({type(None), int, float, str, bytes})
 
@@ -41,7 +41,7 @@ class ReplicatedCursor(SQLiteCursorWrapper):
     """Django's SQLite cursor, buffered, whose writes are replicated."""
 
     connection: LockedConnection
-    statements: Statements
+    transaction: Transaction
     """Set by the wrapper that makes the cursor."""
 
     def __init__(self, *args: Any) -> None:
@@ -50,7 +50,7 @@ class ReplicatedCursor(SQLiteCursorWrapper):
         self.answer: Answer | None = None
         """What a block remembers of the last statement."""
         self._unexecuted: Unexecuted | None = None
-        """What there is to tell of a statement that waits for its block's commit."""
+        """What there is to tell of a statement that was not executed here."""
 
     @property
     def rowcount(self) -> int:
@@ -92,13 +92,13 @@ class ReplicatedCursor(SQLiteCursorWrapper):
     def execute(self, query: str, params: Any = None) -> Self:
         """Execute a statement; a write in autocommit is committed by the cluster when it returns."""
         # It may have to run again later, when its code has changed what it gave.
-        self.statements.execute(self, query, kept(params), many=False)
+        self.transaction.execute(self, query, kept(params), many=False)
         return self
 
     def executemany(self, query: str, param_list: Iterable[Any]) -> Self:
         """Execute a statement once for each set of parameters, as one transaction."""
         # It may have to run more than once, so a generator will not do.
-        self.statements.execute(self, query, list(map(kept, param_list)), many=True)
+        self.transaction.execute(self, query, list(map(kept, param_list)), many=True)
         return self
 
     def executescript(self, *args: Any) -> Any:
@@ -121,7 +121,8 @@ class ReplicatedCursor(SQLiteCursorWrapper):
     def answer_unexecuted(
         self, answer: Unexecuted, rows: Iterable[tuple[Any, ...]] | None = None
     ) -> None:
-        """Give what a write would have given that waits for its block's commit."""
+        """Give what a write that was not executed here would have given."""
+        self.answer = None
         self.rows = None if rows is None else deque(rows)
         self._unexecuted = answer
 

@@ -3,56 +3,76 @@
 from __future__ import annotations
 
 import sqlite3 as driver
-from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import operations as sqlite3
 
+from raftdjango.backends.sqlite3.statements.unexecuted import read_insert, size_of
 from raftdjango.exceptions import TransactionTooLarge
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from raftdjango.backends.sqlite3.base import DatabaseWrapper
     from raftdjango.backends.sqlite3.compiler import SQLInsertCompiler
+
+OBJECTS_UNDER_LOCK_MAX = 1_000
+"""To make the SQL of fewer takes less time than to queue for the write lock again."""
 
 
 class Bulk:
     """The objects of a `bulk_create()`, and the SQL of its INSERTs.
 
-    All of it is made before the first INSERT takes the local write lock, which others wait for.  A call
-    that is too large for one entry is refused then, too.
+    All of it is made before the first INSERT takes the write lock, which others wait for.  A call that is too
+    large for one entry is refused then, too.
     """
 
     def __init__(self, objs: Sequence[Any] = ()) -> None:
         self._objs = objs
-        self._made: list[tuple[Any, Any]] = []
-        """Of the batches to come, the last one first: its first object, and its SQL."""
+        self._made: list[tuple[Any, Any, Sequence[int]]] = []
+        """Of the batches to come, the last one first: its first object, its SQL, and the places of its keys."""
 
-    def sql_of(self, compiler: SQLInsertCompiler) -> Any:
-        """What `compiler.as_sql()` gives; None where its objects are not the next batch of these."""
+    def sql_of(self, compiler: SQLInsertCompiler, make: Callable[[], Any]) -> Any:
+        """The SQL for the compiler's objects, which `make` gives."""
         batch = compiler.query.objs
         if len(batch) < 2:
-            return None  # An object that is saved by itself may have changed since.
+            return make()  # An object that is saved by itself may have changed since.
         if self._objs and batch[0] is self._objs[0]:
             objs, self._objs = self._objs, ()
-            replication, table = compiler.connection.replication, compiler.query.get_meta().db_table
-            made, size, most = [], 0, replication.client.transaction_bytes_max
-            for start in range(0, len(objs) - 1, len(batch)):  # Not a last batch of one.
-                compiler.query.objs = objs[start : start + len(batch)]
-                made.append((objs[start], compiler.as_sql()))
-                size += compiler.bytes_to_commit()
-                if size > most and not replication.has_triggers(table):  # These may ignore rows.
-                    raise TransactionTooLarge(
-                        f"The first {start + len(compiler.query.objs):,} of {len(objs):,} objects come to "
-                        f"more than RAFTDJANGO['TRANSACTION_BYTES_MAX'], which is {most:,}. Nothing was "
-                        "written. Split them among several calls of bulk_create()."
-                    )
-            compiler.query.objs = batch
-            self._made = made[::-1]
+            try:
+                self._make_all(compiler, make, objs)
+            finally:
+                compiler.query.objs = batch
         if not self._made or self._made[-1][0] is not batch[0]:
-            return None
-        return self._made.pop()[1]
+            return make()
+        _, sql, compiler.key_places = self._made.pop()
+        return sql
+
+    def _make_all(
+        self, compiler: SQLInsertCompiler, make: Callable[[], Any], objs: Sequence[Any]
+    ) -> None:
+        replication, query = compiler.connection.replication, compiler.query
+        is_alone = replication.in_djangos_own_block()
+        if is_alone and len(objs) > OBJECTS_UNDER_LOCK_MAX:
+            replication.transaction.give_way()  # With IMMEDIATE it has the lock already.
+        # Rows that are ignored, or undone by a transaction around the call, do not count.
+        counts = is_alone and query.on_conflict is None
+        made, size, step, most = [], 0, len(query.objs), replication.client.transaction_bytes_max
+        for start in range(0, len(objs) - 1, step):  # Not a last batch of one.
+            query.objs = objs[start : start + step]
+            sql = make()
+            made.append((objs[start], sql, compiler.key_places))
+            size += size_of(sql[0][1]) if counts and read_insert(sql[0][0]) else 0
+            if (
+                size > most
+                and query.get_meta().db_table.lower() not in replication.capture.project.tables
+            ):
+                raise TransactionTooLarge(
+                    f"The first {start + len(query.objs):,} of {len(objs):,} objects come to "
+                    f"more than RAFTDJANGO['TRANSACTION_BYTES_MAX'], which is {most:,}. Nothing was "
+                    "written. Split them among several calls of bulk_create()."
+                )
+        self._made = made[::-1]
 
 
 class DatabaseOperations(sqlite3.DatabaseOperations):
@@ -63,7 +83,7 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
     bulk = Bulk()
 
     def for_update_sql(self, *args: Any, **kwargs: Any) -> str:
-        """Nothing: SQLite has no such clause.  The compiler notes the rows instead."""
+        """Nothing: SQLite has no such clause.  The compiler locks the rows instead."""
         return ""
 
     def bulk_batch_size(self, fields: Any, objs: Any) -> int:
@@ -81,15 +101,6 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
         inserts = len(fields) > 1 and not isinstance(fields[0], str)
         self.bulk = Bulk(objs if inserts else ())
         return size
-
-    def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
-        """On a connection of its own, for logs and `connection.queries`.
-
-        On this one the watchdog of the write lock might interrupt it, and its error would take the
-        place of what became of the logged statement.
-        """
-        with closing(driver.connect(":memory:")) as scratch:
-            return tuple(scratch.execute("SELECT QUOTE(?)", (p,)).fetchone()[0] for p in params)
 
     def execute_sql_flush(self, sql_list: Any) -> None:
         """Empty tables as one entry of statements: not every deleted row has to travel."""

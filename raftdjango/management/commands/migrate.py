@@ -6,8 +6,8 @@ nothing left to do.
 
 from __future__ import annotations
 
+import math
 import sqlite3
-from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,10 +16,10 @@ from django.core.management.commands import migrate
 from django.db import connections
 
 from raftdjango.backends.sqlite3.transactions.migration_lock import migration_lock
-from raftdjango.backends.sqlite3.transactions.turn import exclusive_turn, longest_turn_s
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import missing_folder
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
+from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.replication import Replication
@@ -27,11 +27,10 @@ if TYPE_CHECKING:
 
 
 ATTEMPTS = 3
-"""Runs of one migration that is lost to other writes."""
+"""Runs of one migration that loses the write lock, as it does with the leader."""
 LOST = (
     "The migrations reported as OK above are done. The last one was undone, unless it is marked atomic = "
-    "False. Run migrate again. If that fails in the same way, other writes are in the migration's way: stop "
-    "them while it runs, split it into shorter ones, or raise RAFTDJANGO['LOCK_YIELD_MS']."
+    "False. Run migrate again."
 )
 FENCED_OFF = (
     "The migrations reported as OK above are done. The last one was undone; if it is marked atomic = False, "
@@ -46,7 +45,6 @@ class Command(migrate.Command):
     lock: HeldLock | None = None
     _commits: int
     """Of this connection, before the migration that is under way."""
-    _turn: ExitStack
 
     def handle(self, *args: Any, **options: Any) -> Any:
         """Migrate, as the only one in the group."""
@@ -83,7 +81,7 @@ class Command(migrate.Command):
         for attempt in range(1, ATTEMPTS + 1):
             self._commits = -1
             try:
-                with ExitStack() as self._turn:
+                with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
                     return super().handle(*args, **options)
             except TransactionConflict as error:
                 if attempt == ATTEMPTS or replication.commits != self._commits:
@@ -95,18 +93,10 @@ class Command(migrate.Command):
         self.stderr.write(f"{holder} is migrating this database; waiting for it to finish.")
 
     def migration_progress_callback(self, action: str, *args: Any, **kwargs: Any) -> None:
-        """Django's reports; each migration renews the lock, and runs in an exclusive turn.
-
-        It is one long transaction over whole tables, to which any other write could be fatal.
-        """
+        """Django's reports; each migration renews the migration lock."""
         if self.lock is not None and action in {"apply_start", "unapply_start"}:
             self.lock.renew()
             self._commits = self.lock.replication.commits
-            self._turn.enter_context(
-                exclusive_turn(self.lock.replication, longest_s=longest_turn_s())
-            )
-        elif self.lock is not None and action in {"apply_success", "unapply_success"}:
-            self._turn.close()
         super().migration_progress_callback(action, *args, **kwargs)
 
 

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from raftdjango.client import channel_pb2
 from raftdjango.node.limits import CHANNEL_REQUESTS_MAX
-from raftdjango.node.peers.peer_pb2 import Turn
-from raftdjango.node.writes.proposals import Refusal
+from raftdjango.node.writes.proposals import Reason, Refusal
 from raftdjango.writeset import VerdictKind, encode_verdict
 
 if TYPE_CHECKING:
@@ -25,9 +24,9 @@ if TYPE_CHECKING:
     from raftdjango.node.channel.server import Connection
     from raftdjango.node.consensus.group_commit import GroupCommit
     from raftdjango.node.consensus.reads import FreshReads
-    from raftdjango.node.writes.claims import Claims
-    from raftdjango.node.writes.leases import Leases
+    from raftdjango.node.earlier_workers import Leases
     from raftdjango.node.writes.proposals import Proposals
+    from raftdjango.write_lock.node import Locks
 
 CHANNEL_VERSION = 1
 WAIT_S_MAX = 3600.0
@@ -45,7 +44,7 @@ class Served(Protocol):
     group_commit: GroupCommit
     proposals: Proposals
     leases: Leases
-    claims: Claims
+    locks: Locks
     winners: Winners
 
     @property
@@ -75,8 +74,8 @@ class WorkerSession:
         self._connection: Connection | None = connection
         self._welcome = False
         self._unanswered = 0
-        self._claiming: set[bytes] = set()
-        """Blocks of this worker that have claims or wait for them: these end with it."""
+        self._locking: set[bytes] = set()
+        """The transactions of this worker that have locks or wait for some: these end with it."""
 
     def request(self, taken: Taken) -> None:
         """Take one request."""
@@ -102,9 +101,9 @@ class WorkerSession:
     def closed(self) -> None:
         """The worker is gone."""
         self._connection = None
-        for token in self._claiming:
-            self._group.claims.end(token)
-        self._claiming.clear()
+        for token in self._locking:
+            self._group.locks.end(token)
+        self._locking.clear()
 
     def _hello(self, sequence: int, hello: channel_pb2.Hello) -> None:
         group, connection = self._group, self._connection
@@ -152,7 +151,8 @@ class WorkerSession:
                     self._connection.close()
                 raise
 
-        self._group.group_commit.add(submit, len(taken.command))
+        is_holders = taken.request.propose.proposal_id == self._group.locks.keeper.holder
+        self._group.group_commit.add(submit, len(taken.command), at_once=is_holders)
 
     def _submit(self, taken: Taken, deadline: float) -> None:
         propose = taken.request.propose
@@ -163,16 +163,21 @@ class WorkerSession:
             return
 
         def settled(end: Applied | Refusal) -> None:
-            if propose.proposal_id in self._claiming:
-                self._claiming.discard(propose.proposal_id)
-                self._group.claims.end(propose.proposal_id)
+            is_sent_back = isinstance(end, Refusal) and end.reason is Reason.LOCKED
+            if propose.proposal_id in self._locking and not is_sent_back:
+                self._locking.discard(propose.proposal_id)
+                self._group.locks.end(propose.proposal_id)
             if isinstance(end, Refusal):
                 self._refuse(sequence, end)
             else:
                 self._outcome(sequence, end)
 
         self._group.proposals.submit(
-            propose.proposal_id, taken.command, deadline=deadline, settled=settled
+            propose.proposal_id,
+            taken.command,
+            deadline=deadline,
+            settled=settled,
+            may_send_back=propose.may_send_back,
         )
 
     def _outcome(self, sequence: int, applied: Applied) -> None:
@@ -216,47 +221,44 @@ class WorkerSession:
             answer.keys.range.count = len(end)
             self._send(answer)
 
-        lease = taken.request.lease_keys
+        request = taken.request
         self._group.leases.lease(
-            lease.table,
-            lease.count,
-            after=lease.after,
-            above=lease.above,
-            exact=lease.exact,
-            deadline=deadline,
-            given=given,
+            request.lease_keys, timeout_ms=request.timeout_ms, deadline=deadline, given=given
         )
 
     def _take_turn(self, taken: Taken, deadline: float) -> None:
-        sequence, take = taken.request.sequence, taken.request.take_turn
+        sequence, take, group = taken.request.sequence, taken.request.take_turn, self._group
 
-        def told(end: Turn) -> None:
-            if take.proposal_id not in self._group.claims:
-                self._claiming.discard(take.proposal_id)
-            answer = self._answer(sequence)
-            answer.turn.begun = end.kind == Turn.GRANTED
-            answer.turn.index = end.index
-            answer.turn.taken.extend(end.taken)
-            self._send(answer)
+        def told(state: channel_pb2.TurnState) -> None:
+            if take.proposal_id not in group.locks:
+                self._locking.discard(take.proposal_id)
+            if state.stopping:
+                self._refuse(sequence, Refusal(Reason.STOPPING, state.why))
+            else:
+                self._tell(sequence, state)
 
-        self._claiming.add(take.proposal_id)
-        self._group.claims.claim(
-            take.proposal_id,
-            take.rows,
-            deadline=deadline,
-            told=told,
-            longest_s=take.longest_ms / 1000,
-            wanted=take.wanted,
-            until_applied=not take.at_once,
-            seen=take.seen,
-        )
+        if group.proposals.closed is not None:
+            self._refuse(sequence, group.proposals.closed)
+            return
+        self._locking.add(take.proposal_id)
+        group.locks.take(take, deadline=deadline, told=told)
+
+    def _keep_turn(self, taken: Taken, deadline: float) -> None:
+        state = self._group.locks.keep(taken.request.keep_turn.proposal_id)
+        self._tell(taken.request.sequence, state)
 
     def _end_turn(self, taken: Taken, deadline: float) -> None:
-        token = taken.request.end_turn.proposal_id
-        self._claiming.discard(token)
-        self._group.claims.end(token)
-        answer = self._answer(taken.request.sequence)
-        answer.turn.begun = False
+        end, locks = taken.request.end_turn, self._group.locks
+        if end.keep_rows:
+            locks.unlock(end.proposal_id)
+        else:
+            self._locking.discard(end.proposal_id)
+            locks.end(end.proposal_id)
+        self._tell(taken.request.sequence, channel_pb2.TurnState())
+
+    def _tell(self, sequence: int, state: channel_pb2.TurnState) -> None:
+        answer = self._answer(sequence)
+        answer.turn.CopyFrom(state)
         self._send(answer)
 
     def _get_status(self, taken: Taken, deadline: float) -> None:
@@ -290,6 +292,7 @@ class WorkerSession:
         "lease_keys": _lease_keys,
         "get_status": _get_status,
         "take_turn": _take_turn,
+        "keep_turn": _keep_turn,
         "end_turn": _end_turn,
     }
 

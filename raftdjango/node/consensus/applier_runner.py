@@ -17,8 +17,6 @@ import threading
 import time
 from collections import deque
 from contextlib import suppress
-from dataclasses import field
-from itertools import chain
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
@@ -38,7 +36,7 @@ from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from raftcore.storage.protocol import LogStore
     from raftcore.types import Entry
@@ -67,8 +65,6 @@ class AppliedBatch:
     """After it: the index of the last entry with statements."""
     level: int = 1
     """The cluster's, after it."""
-    given_keys: Mapping[str, int] = field(default_factory=dict)
-    """See `Applier.given_keys`."""
     hand_over_to: str = ""
     """See `Applier.hand_over_to`."""
 
@@ -86,33 +82,19 @@ class ApplierRunner:
         on_fault: Callable[[BaseException], None],
         name: str,
         now: Callable[[], float] = time.monotonic,
-        on_foreseen: Callable[[list[Applied]], None] = lambda foreseen: None,
     ) -> None:
-        """`members` is called in the thread that applies, the others on the loop.
-
-        `on_foreseen` is told what entries that wait for the write lock will come to (leases of keys,
-        see `Applier.foresee`); they are told to `on_applied` all the same, later.
-        """
+        """`members` is called in the thread that applies, the others on the loop."""
         self._applier = applier
         self._loop = loop
         self._members = members
         self._on_applied = on_applied
         self._on_fault = on_fault
-        self._on_foreseen = on_foreseen
         self._now = now
         self._batches = THREAD_IN_A_ROW
         self._pace = Pace(APPLY_HERE_S)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
         self._rest: deque[Entry] = deque()
         """Taken from the queue and not yet applied; the thread's own."""
-        self._batch: list[Entry] = []
-        """Taken from there, and being applied."""
-        self._looked_at: tuple[int, int] = (0, 0)
-        """The applied index and the last one behind it, when the thread looked ahead last."""
-        self._foreseen = 0
-        """The last index foreseen."""
-        self._unhurried = False
-        applier.unhurried = self._look_ahead
         self._done: deque[AppliedBatch] = deque()
         """Applied by the thread and not yet told; as long as the loop is behind, short of a batch or two."""
         self._posted = False
@@ -241,29 +223,9 @@ class ApplierRunner:
             while len(self._rest) < APPLY_BATCH_ENTRIES_MAX:
                 self._rest.extend(self._queue.get_nowait())
 
-    def _look_ahead(self) -> bool:
-        """While a worker has the write lock: answer leases, for which perhaps that worker waits.
-
-        Whether nothing else waits for the lock: then the worker may keep it.
-        """
-        self._take_more()
-        applied = self._applier.state.applied_index
-        waiting = [entry for entry in chain(self._batch, self._rest) if entry.index > applied]
-        if not waiting or self._ended:
-            return False
-        if self._looked_at != (applied, waiting[-1].index):
-            self._looked_at = applied, waiting[-1].index
-            foreseen = self._applier.foresee(log_entries(waiting))
-            self._unhurried = len(foreseen) == len(waiting)
-            if news := [each for each in foreseen if each.index > self._foreseen]:
-                self._foreseen = news[-1].index
-                self._post(self._on_foreseen, news)
-        return self._unhurried
-
     def _apply(self, batch: list[Entry]) -> None:
         begun = self._now()
         while batch:
-            self._batch = batch
             try:
                 applied = self._applier.apply_batch(log_entries(batch))
             except EnvironmentFault as fault:
@@ -307,7 +269,6 @@ class ApplierRunner:
         members = self._members() if applier.members_changed else ()
         applier.members_changed = False
         hand_over_to, applier.hand_over_to = applier.hand_over_to, ""
-        given_keys, applier.given_keys = applier.given_keys, {}
         return AppliedBatch(
             applied,
             last.index,
@@ -316,7 +277,6 @@ class ApplierRunner:
             members,
             state.schema_version,
             state.level,
-            given_keys,
             hand_over_to,
         )
 

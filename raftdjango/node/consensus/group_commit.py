@@ -52,13 +52,16 @@ class GroupCommit:
         self._left_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, append: Callable[[], None], size: int) -> None:
-        """Have a proposal of `size` bytes appended with the next batch; on a follower, passed on now."""
+    def add(self, append: Callable[[], None], size: int, *, at_once: bool = False) -> None:
+        """Have a proposal of `size` bytes appended with the next batch; on a follower, passed on now.
+
+        `at_once` is for the holder of the write lock, for whom all others wait.
+        """
         core = self._core
         self._waiting.append(append)
         self._bytes += size
         self._writers += core.commit_index < core.last_index
-        if core.role is not Role.LEADER:
+        if at_once or core.role is not Role.LEADER:
             self.release()
         elif self.is_due():
             self._on_due()

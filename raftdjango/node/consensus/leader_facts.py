@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 
 def facts_of(status: Status) -> MemberFacts:
     """What a leader knows of the members."""
-    facts = MemberFacts(term=status.term, last_index=status.last_index, level=LEVEL)
+    facts = MemberFacts(
+        term=status.term, last_index=status.last_index, level=LEVEL, write_lock=True
+    )
     for member in status.members:
         # Its own entries count before its disk has them: the leader does not lag.
         me = member.id == status.node_id

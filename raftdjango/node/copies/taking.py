@@ -17,6 +17,7 @@ import threading
 import time
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import requests
@@ -32,6 +33,7 @@ from raftdjango.node.consensus.applier_runner import apply_log
 from raftdjango.node.copies.doubt import database_replaced
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.database import forget_shown
+from raftdjango.node.earlier_workers import applier_waits
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.forming.decisions import NO_MEMBER, forming_digest, removed, sorted_nodes
 from raftdjango.node.peers.calls import Caller, CallRefused, Peer
@@ -40,7 +42,6 @@ from raftdjango.node.peers.signing import PeerIdentity, SignatureRefused, Signer
 from raftdjango.node.peers.transport import copy_path, members_path
 from raftdjango.node.room import is_full, shortage
 from raftdjango.node.versions import differences, versions
-from raftdjango.right_of_way.order import RightOfWay
 from raftdjango.writeset import LEVEL, member_name
 
 if TYPE_CHECKING:
@@ -190,7 +191,7 @@ class Taking:
         source = sqlite3.connect(f"{self._path.as_uri()}?immutable=1", uri=True)
         with closing(source), closing(open_database(self._database)) as target:
             # Durably: the log lacks these entries, and a peer may need this node's vote to give them again.
-            copy_into(target, source, RightOfWay.open(self._group_dir).wanted, self._lock_wait_s)
+            copy_into(target, source, partial(applier_waits, self._group_dir), self._lock_wait_s)
         database_replaced(self._group_dir)
         remove_database(self._path)
 

@@ -29,7 +29,7 @@ from raftcore.messages import (
 from raftdjango.node.forming.decisions import PeerRefused
 from raftdjango.node.peers.batches import OVERHEAD_BYTES, cut, encode_batch, size_of
 from raftdjango.node.peers.calls import UNREACHABLE, Caller, CallRefused, open_stream
-from raftdjango.node.peers.peer_pb2 import MemberFacts
+from raftdjango.node.peers.peer_pb2 import MemberFacts, Turn
 from raftdjango.node.peers.signing import SignatureRefused, frame_keys
 from raftdjango.node.peers.stream import Stream
 
@@ -56,6 +56,7 @@ CONTROL = {
     ReadIndexResponse,
     MemberFacts,
 }
+REPEATED_TURNS = (Turn.HOLD, Turn.WAITING, Turn.WANTED)
 CONTROL_BYTES_MAX = 1024 * 1024
 BATCH_BYTES = 256 * 1024
 """A batch takes no further items here; a longer one, of one item, is cut into pieces."""
@@ -120,7 +121,9 @@ class Link:
 
     def send(self, item: PeerItem) -> None:
         """Keep `item` for the next `flush`."""
-        (self.control if type(item) in CONTROL else self.entries).send(item)
+        # A holder must not seem silent while its large proposal travels.
+        is_control = type(item) in CONTROL or (type(item) is Turn and item.kind in REPEATED_TURNS)
+        (self.control if is_control else self.entries).send(item)
 
     def flush(self) -> None:
         """Have what is queued leave."""

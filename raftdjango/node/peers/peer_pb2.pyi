@@ -92,12 +92,14 @@ class ForwardAnswer(_message.Message):
         TRANSFERRING: _ClassVar[ForwardAnswer.Result]
         TOO_LARGE: _ClassVar[ForwardAnswer.Result]
         NOT_LEADER: _ClassVar[ForwardAnswer.Result]
+        LOCKED: _ClassVar[ForwardAnswer.Result]
     UNSPECIFIED: ForwardAnswer.Result
     ACCEPTED: ForwardAnswer.Result
     BUSY: ForwardAnswer.Result
     TRANSFERRING: ForwardAnswer.Result
     TOO_LARGE: ForwardAnswer.Result
     NOT_LEADER: ForwardAnswer.Result
+    LOCKED: ForwardAnswer.Result
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -109,7 +111,7 @@ class ForwardAnswer(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardAnswer.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class Turn(_message.Message):
-    __slots__ = ("token", "kind", "index", "longest_ms", "rows", "request", "wanted", "seen", "taken")
+    __slots__ = ("token", "kind", "index", "longest_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[Turn.Kind]
@@ -122,6 +124,9 @@ class Turn(_message.Message):
         GIVE_UP: _ClassVar[Turn.Kind]
         KEEP: _ClassVar[Turn.Kind]
         LOST: _ClassVar[Turn.Kind]
+        WANTED: _ClassVar[Turn.Kind]
+        READY: _ClassVar[Turn.Kind]
+        WELCOME: _ClassVar[Turn.Kind]
     UNSPECIFIED: Turn.Kind
     TAKE: Turn.Kind
     GRANTED: Turn.Kind
@@ -132,6 +137,9 @@ class Turn(_message.Message):
     GIVE_UP: Turn.Kind
     KEEP: Turn.Kind
     LOST: Turn.Kind
+    WANTED: Turn.Kind
+    READY: Turn.Kind
+    WELCOME: Turn.Kind
     class Wanted(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         WAIT: _ClassVar[Turn.Wanted]
@@ -147,8 +155,11 @@ class Turn(_message.Message):
     ROWS_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     WANTED_FIELD_NUMBER: _ClassVar[int]
-    SEEN_FIELD_NUMBER: _ClassVar[int]
     TAKEN_FIELD_NUMBER: _ClassVar[int]
+    UNLOCKED_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    HELD_MS_FIELD_NUMBER: _ClassVar[int]
+    ROWS_ARE_FREE_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     kind: Turn.Kind
     index: int
@@ -156,9 +167,12 @@ class Turn(_message.Message):
     rows: bytes
     request: int
     wanted: Turn.Wanted
-    seen: int
     taken: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[Turn.Kind, str]] = ..., index: _Optional[int] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[Turn.Wanted, str]] = ..., seen: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ...) -> None: ...
+    unlocked: int
+    holder: str
+    held_ms: int
+    rows_are_free: bool
+    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[Turn.Kind, str]] = ..., index: _Optional[int] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[Turn.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ...) -> None: ...
 
 class CopyPart(_message.Message):
     __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync")
@@ -187,20 +201,22 @@ class CopyPart(_message.Message):
     def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., refusal: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ...) -> None: ...
 
 class MemberFacts(_message.Message):
-    __slots__ = ("term", "last_index", "members", "level", "held", "url")
+    __slots__ = ("term", "last_index", "members", "level", "held", "url", "write_lock")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
+    WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
     term: int
     last_index: int
     members: _containers.RepeatedCompositeFieldContainer[MemberFact]
     level: int
     held: int
     url: str
-    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberFact, _Mapping]]] = ..., level: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ...) -> None: ...
+    write_lock: bool
+    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberFact, _Mapping]]] = ..., level: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ..., write_lock: bool = ...) -> None: ...
 
 class MemberFact(_message.Message):
     __slots__ = ("id", "match_index", "last_contact_ms", "copy_from")

@@ -16,6 +16,7 @@ _ACCEPTED = ForwardAnswer.ACCEPTED
 _RESULTS = {
     NotAppended.BUSY: ForwardAnswer.BUSY,
     NotAppended.HELD: ForwardAnswer.BUSY,
+    NotAppended.LOCKED: ForwardAnswer.LOCKED,
     NotAppended.TRANSFERRING: ForwardAnswer.TRANSFERRING,
     NotAppended.TOO_LARGE: ForwardAnswer.TOO_LARGE,
     NotAppended.NOT_LEADER: ForwardAnswer.NOT_LEADER,
@@ -34,7 +35,7 @@ class ForwardsView(Protocol):
 
 
 class Forwards:
-    """Those that came, and those that wait for the end of a block's claims.  Lives on the loop."""
+    """Those that came, and those that wait for a lock.  Lives on the loop."""
 
     def __init__(self, view: ForwardsView) -> None:
         self._view = view
@@ -56,9 +57,18 @@ class Forwards:
 
     def let_go(self, proposal_id: bytes) -> None:
         """What this one has waited for is over: append it, if it is here."""
+        if held := self._take_out(proposal_id):
+            self.take(*held)
+
+    def send_back(self, proposal_id: bytes) -> None:
+        """This one has waited long enough: tell its node that it is not appended, if it is here."""
+        if held := self._take_out(proposal_id):
+            self._answer(held[0], proposal_id, NotAppended.LOCKED)
+
+    def _take_out(self, proposal_id: bytes) -> tuple[str, Forward] | None:
         if (held := self._held.pop(proposal_id, None)) is not None:
             self._bytes -= len(held[1].command)
-            self.take(*held)
+        return held
 
     def let_all_go(self) -> None:
         """Role or term changed: append them, or name the node that may."""

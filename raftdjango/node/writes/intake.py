@@ -28,7 +28,8 @@ class NotAppended(Enum):
     TOO_LARGE = "too large"
     NOT_LEADER = "not leader"
     HELD = "held"
-    """Until a block that has claims is over; only the leader knows."""
+    """The leader keeps it until a lock is free; no other node is told."""
+    LOCKED = "locked"
 
 
 Placement = tuple[int, int] | NotAppended
@@ -51,17 +52,17 @@ class Intake:
         command_bytes_max: int,
         overloaded: Callable[[], bool],
         now_ms: Callable[[], int],
-        held_back: Callable[[bytes, bytes], bool] = lambda proposal_id, command: False,
+        admit: Callable[[bytes, bytes], NotAppended | None] = lambda proposal_id, command: None,
     ) -> None:
         """`overloaded()`: whether a queue behind the log is full.
 
-        `held_back(proposal_id, command)`: whether it must wait for the end of another's claims.
+        `admit(proposal_id, command)` says why locks keep a proposal out, or returns None.
         """
         self._core = core
         self._command_bytes_max = command_bytes_max
         self._overloaded = overloaded
         self._now_ms = now_ms
-        self._held_back = held_back
+        self._admit = admit
         self._recent: dict[bytes, tuple[int, int]] = {}
 
     def append(self, proposal_id: bytes, command: bytes) -> Placement:
@@ -70,8 +71,8 @@ class Intake:
             return recent
         if len(command) > self._command_bytes_max or len(proposal_id) > PROPOSAL_ID_BYTES_MAX:
             return NotAppended.TOO_LARGE
-        if self._held_back(proposal_id, command):
-            return NotAppended.HELD
+        if locked := self._admit(proposal_id, command):
+            return locked
         if self._overloaded():
             return NotAppended.BUSY
         try:

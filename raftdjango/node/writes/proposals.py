@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING, Protocol
@@ -49,6 +49,7 @@ class Reason(IntEnum):
     STOPPING = channel_pb2.Refusal.STOPPING
     STOPPED_APPLYING = channel_pb2.Refusal.STOPPED_APPLYING
     NOT_POSSIBLE = channel_pb2.Refusal.NOT_POSSIBLE
+    LOCKED = channel_pb2.Refusal.LOCKED
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +97,10 @@ class Waiting:
     deadline: float
     settled: list[Settled] = field(default_factory=list)
     internal: bool = False
+    may_send_back: bool = False
+    """Whether its worker would rather be told that it is locked out than have it sent again."""
     handed: int = 0
-    """How often it was handed to a core or a transport."""
+    """How often it was handed to a core or a transport, and did not come back as locked out."""
     term: int = 0
     """Term in which it was last appended or sent; 0: no leader has it as far as is known."""
     index: int = 0
@@ -133,7 +136,8 @@ class Proposals:
         self._bytes = 0
         self._settled_term = 0
         self._open = False
-        self._closed: Refusal | None = None
+        self.closed: Refusal | None = None
+        """Why this node takes no more writes; None while it does."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -151,7 +155,7 @@ class Proposals:
 
     def close(self, refusal: Refusal) -> None:
         """Take nothing more; what was never sent is refused, the rest is still waited for."""
-        self._closed = refusal
+        self.closed = refusal
         for waiting in [w for w in self._waiting.values() if not w.left]:
             self._settle(waiting, refusal)
 
@@ -163,6 +167,7 @@ class Proposals:
         deadline: float,
         settled: Settled,
         internal: bool = False,
+        may_send_back: bool = False,
     ) -> None:
         """Take a proposal; `settled` is told its end, perhaps before this returns.
 
@@ -173,14 +178,14 @@ class Proposals:
             waiting.settled.append(settled)
             waiting.deadline = max(waiting.deadline, deadline)
             return
-        if self._closed is not None:
-            settled(self._closed)
+        if self.closed is not None:
+            settled(self.closed)
             return
         full = len(self._waiting) >= WAITING_PROPOSALS_MAX
         if full or (self._waiting and self._bytes + len(command) > WAITING_BYTES_MAX):
             settled(Refusal(Reason.BUSY, f"{len(self._waiting)} proposals are waiting already"))
             return
-        waiting = Waiting(proposal_id, command, deadline, [settled], internal)
+        waiting = Waiting(proposal_id, command, deadline, [settled], internal, may_send_back)
         self._waiting[proposal_id] = waiting
         self._bytes += len(command)
         self._place(waiting)
@@ -233,12 +238,6 @@ class Proposals:
                     self._forget_place(other)
                     self._place(other)
 
-    def on_foreseen(self, foreseen: Sequence[Applied]) -> None:
-        """These entries are committed, and this is what they will come to: leases of keys alone."""
-        for applied in foreseen:
-            if (waiting := self._waiting.get(applied.proposal_id or b"")) is not None:
-                self._settle(waiting, applied)
-
     def on_accepted(self, proposal_id: bytes, term: int, index: int) -> None:
         """The leader of `term` appended it at `index`."""
         waiting = self._waiting.get(proposal_id)
@@ -266,6 +265,17 @@ class Proposals:
         waiting.term = 0
         waiting.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
 
+    def on_locked(self, proposal_id: bytes, *, was_handed: bool) -> None:
+        """The leader has sent it back, because another transaction has a lock."""
+        waiting = self._waiting.get(proposal_id)
+        if waiting is None or waiting.index:
+            return
+        waiting.handed = max(waiting.handed - was_handed, 0)
+        if waiting.may_send_back and not waiting.left:
+            self._settle(waiting, Refusal(Reason.LOCKED, "another transaction has a lock"))
+        else:
+            self.on_refused(proposal_id)
+
     def on_undelivered(self, proposal_id: bytes) -> None:
         """The transport could not carry it; it may have arrived all the same."""
         self.on_refused(proposal_id)
@@ -281,7 +291,7 @@ class Proposals:
         now = self._now()
         for waiting in list(self._waiting.values()):
             if waiting.proposal_id not in self._waiting:
-                continue  # Placing one may end claims, and so place and settle others.
+                continue  # Placing one may end locks, and so place and settle others.
             if now >= waiting.deadline:
                 self._settle(waiting, self._expired(waiting))
             elif now >= waiting.retry_at and not self._is_placed(waiting):
@@ -301,7 +311,7 @@ class Proposals:
 
     def fail_all(self, refusal: Refusal) -> None:
         """The applier stopped: nothing here will ever be met by it."""
-        self._closed = refusal
+        self.closed = refusal
         for waiting in list(self._waiting.values()):
             end = Refusal(Reason.UNCERTAIN, refusal.message) if waiting.left else refusal
             self._settle(waiting, end)
@@ -332,9 +342,11 @@ class Proposals:
     def _placed_here(self, waiting: Waiting, placement: Placement) -> None:
         if placement is NotAppended.TOO_LARGE:
             self._settle(waiting, _too_large(waiting, certain=not waiting.left))
+        elif placement is NotAppended.LOCKED:
+            self.on_locked(waiting.proposal_id, was_handed=False)
         elif isinstance(placement, NotAppended):
             waiting.term = waiting.index = 0
-            # What is held back for a block's claims is placed when they end.
+            # What is held back for a lock is placed when that is free.
             patience = ANSWER_RETRY_S if placement is NotAppended.HELD else BUSY_RETRY_S
             waiting.retry_at = self._now() + self._jitter(patience)
         else:

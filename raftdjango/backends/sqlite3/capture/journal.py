@@ -18,7 +18,6 @@ from raftdjango.backends.sqlite3.capture.triggers import (
     INSERTED,
     NEW,
     OLD,
-    READ,
     STATEMENT,
 )
 from raftdjango.exceptions import NotReplicable
@@ -31,7 +30,6 @@ from raftdjango.writeset import (
     Statement,
     Table,
     Update,
-    ValidatedRead,
     Value,
     pack_row,
     row_digest,
@@ -41,7 +39,7 @@ from raftdjango.writeset import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftdjango.backends.sqlite3.capture.triggers import Capture
+    from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
 
 
 def statement_of(values: Row) -> Statement:
@@ -50,28 +48,15 @@ def statement_of(values: Row) -> Statement:
     return Statement(str(sql), unpack_row(_bytes(parameters)), Pins(_bytes(seed), str(now)))
 
 
-def operations(capture: Capture) -> tuple[Operation, ...]:
+def operations(journal: Journal) -> Iterator[Operation]:
     """All that the journal holds."""
-    return tuple(_operations(capture))
-
-
-def changes_something(operation: Operation) -> bool:
-    """Whether an operation is more than a row that was read for update."""
-    return not isinstance(operation, ValidatedRead)
-
-
-def _operations(capture: Capture) -> Iterator[Operation]:
     old: Row = ()
-    for number, op, values in in_order(capture.entries(), capture.specs):
+    for number, op, values in in_order(journal.entries, journal.specs):
         if op == STATEMENT:
             yield statement_of(values)
             continue
         assert number is not None
-        table = capture.specs[number].table
-        if op == READ:
-            key_length = len(table.key)
-            yield ValidatedRead(table, values[:key_length], _bytes(values[key_length]))
-            continue
+        table = journal.specs[number].table
         row = values[: len(table.columns)]
         if op == OLD:
             old = row
@@ -135,9 +120,3 @@ def new_pins() -> Pins:
 def note_statement(capture: Capture, sql: str, parameters: Sequence[Value], pins: Pins) -> None:
     """Put a statement into the journal."""
     capture.note(STATEMENT, 0, (sql, pack_row(parameters), pins.random_seed, pins.now))
-
-
-def note_read(capture: Capture, table: str, key: Row, digest: bytes) -> None:
-    """Put a validated read into the journal; an empty digest says that the row is absent."""
-    number = capture.number_of(table)
-    capture.note(READ, number, (*key, digest))

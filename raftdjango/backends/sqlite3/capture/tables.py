@@ -14,12 +14,9 @@ from raftdjango.writeset.pinning import has_word
 
 if TYPE_CHECKING:
     import sqlite3
+    from collections.abc import Mapping
+
 _ACTION = re.compile(r"\bON\s+(UPDATE|DELETE)\b", re.IGNORECASE)
-_DATE_FUNCTION = re.compile(r"django_(date|time_)\w+\(", re.IGNORECASE)
-_ACTIONS_SQL = (
-    "SELECT 1 FROM pragma_foreign_key_list(?)"
-    " WHERE on_update != 'NO ACTION' OR on_delete != 'NO ACTION'"
-)
 
 
 def quote(name: str) -> str:
@@ -36,21 +33,16 @@ class TableSpec:
     """Whether `sqlite_sequence` keeps its keys."""
     rowid_key: str | None
     """Name of the INTEGER PRIMARY KEY column, whose keys SQLite may choose."""
-    key_types: tuple[str, ...]
-    """As declared, in capitals, in the order of the key."""
-    select_sql: str
-    """Selects a row by key, in storage classes."""
+    types: Mapping[str, str]
+    """The declared type of each column, in capitals; generated columns are among them."""
+    defaults: Mapping[str, str]
+    """The SQL of the columns' defaults."""
     has_actions: bool
     """Whether actions of foreign keys, or triggers, may change its rows amid a change of them."""
-    unique: tuple[tuple[int, ...], ...] = ()
-    """Its other unique constraints, by the columns' places; those of expressions or of some rows left out."""
     kept_unique: frozenset[int] = frozenset()
     """Places of all columns that can make a row break a unique constraint."""
-    has_odd_unique: bool = False
-    """Whether there are such of expressions or of some rows."""
-    needs_executing: bool = False
-    """Whether the worker has to execute its writes itself.  Appliers override a constraint's own ON CONFLICT,
-    and all of them would stop at a time zone that is unknown, or an index that its new rules have made wrong."""
+    resolves_conflicts: bool = False
+    """Whether a constraint may have its own ON CONFLICT, which the appliers override."""
     numeric: frozenset[int] = frozenset()
     """Places of the columns in which SQLite makes numbers of texts that look like some."""
     real: frozenset[int] = frozenset()
@@ -85,8 +77,8 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
     columns: list[str] = []
     ranked: list[tuple[int, int]] = []
     types: list[str] = []
-    for row in connection.execute(f"PRAGMA main.table_xinfo({quote(name)})"):
-        _, column, declared, _, _, rank, hidden = row
+    described = connection.execute(f"PRAGMA main.table_xinfo({quote(name)})").fetchall()
+    for _, column, declared, _, _, rank, hidden in described:
         if hidden:
             if rank:
                 raise NotReplicable(
@@ -110,18 +102,11 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
         table=table,
         autoincrement=has_word(sql, "autoincrement"),
         rowid_key=columns[lone] if lone is not None and types[lone] == "INTEGER" else None,
-        key_types=tuple(types[position] for position in key),
-        # Unary plus hides the declared type, or the driver's converters would change the values.
-        select_sql="SELECT {} FROM main.{} WHERE {}".format(
-            ", ".join(f"+{quote(column)}" for column in columns),
-            quote(name),
-            " AND ".join(f"{quote(columns[position])} = ?" for position in key),
-        ),
+        types={column: declared.upper() for _, column, declared, *_ in described},
+        defaults={row[1]: row[4] for row in described if row[4] is not None},
         has_actions=_ACTION.search(sql) is not None or _changes_by_triggers(connection),
-        unique=unique,
         kept_unique=frozenset(range(len(columns)) if others else chain(key, *unique)),
-        has_odd_unique=others,
-        needs_executing=has_word(sql, "conflict") or _reaches_date_functions(connection, name),
+        resolves_conflicts=has_word(sql, "conflict"),
         numeric=frozenset(place for place, kind in enumerate(types) if _is_numeric(kind)),
         real=frozenset(place for place, kind in enumerate(types) if _is_real(kind)),
     )
@@ -142,17 +127,6 @@ def _changes_by_triggers(connection: sqlite3.Connection) -> bool:
         (CONDITION,),
     )
     return bool(found.fetchall())
-
-
-def _reaches_date_functions(connection: sqlite3.Connection, name: str) -> bool:
-    """Whether the table calls one of Django's, or a table does that a foreign key's action may change."""
-    found = connection.execute(
-        "SELECT tbl_name, sql FROM main.sqlite_master WHERE sql LIKE '%django\\_%(%' ESCAPE '\\'"
-    ).fetchall()
-    calling = {table for table, sql in found if _DATE_FUNCTION.search(sql)}
-    return name in calling or any(
-        connection.execute(_ACTIONS_SQL, (table,)).fetchall() for table in calling
-    )
 
 
 def _is_real(declared: str) -> bool:

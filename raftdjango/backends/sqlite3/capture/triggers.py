@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.backends.sqlite3.capture.guard import JOURNAL, Guard
 from raftdjango.backends.sqlite3.capture.project_triggers import (
@@ -25,10 +25,10 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset.pinning import Pinning
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
-    from raftdjango.backends.sqlite3.statements.blind import InsertShape, Quoted
-    from raftdjango.backends.sqlite3.statements.plans import Plan
+    from raftdjango.backends.sqlite3.statements.blind import Quoted
+    from raftdjango.backends.sqlite3.transactions.local import Snapshot
     from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
     from raftdjango.writeset import Row, Value
 
@@ -40,8 +40,15 @@ TRIGGER_DEPTH = 1_000
 KEPT_TABLES_MAX = 24
 """Tables whose triggers outlive a transaction; with very many, opening a connection would be slow."""
 
-INSERTED, OLD, NEW, DELETED, READ, STATEMENT = "I", "O", "N", "D", "R", "S"
+INSERTED, OLD, NEW, DELETED, STATEMENT = "I", "O", "N", "D", "S"
 _REPLACES = re.compile(r"\b(?:OR\s+REPLACE|REPLACE\s+INTO)\b", re.IGNORECASE)
+
+
+class Journal(NamedTuple):
+    """What a transaction has noted, apart from the connection."""
+
+    entries: Sequence[tuple[int | None, str, Row]]
+    specs: dict[int, TableSpec]
 
 
 class Capture:
@@ -55,14 +62,10 @@ class Capture:
         self.specs: dict[int, TableSpec] = {}
         """Specs by the number that journal rows carry; a table has several over a migration."""
         self._spec_cache: dict[str, TableSpec] = {}
-        self.schema_version: int | None = None
+        self._version: int | None = None
         """A replicated schema version that no spec is older than; None: not asked yet."""
-        self.insert_shapes: dict[tuple[str, tuple[str, ...]], InsertShape | None] = {}
-        """By table and columns, what is known of such INSERTs under the present specs."""
-        self.quoted: dict[str, Quoted] = {}
-        """By table, how its names stand in SQL under the present specs."""
-        self.waiting_plans: dict[str, Plan] = {}
-        """By text, how writes can wait for their commit under the present specs."""
+        self.unexecuted: dict[tuple[str, str], Quoted | None] = {}
+        """By verb and table, whether such writes may travel unexecuted under the present specs."""
         self._project: ProjectTriggers | None = None
         self._recursive = True
         self._wanted: dict[str, None] = {}
@@ -138,33 +141,10 @@ class Capture:
         """Whether triggers and specs belong to the schema of the present snapshot."""
         return self.cookie() == self._cookie
 
-    @property
-    def is_prepared(self) -> bool:
-        """Whether there is a journal."""
-        return self._prepared
-
-    @property
-    def has_wanted(self) -> bool:
-        """Whether `renew()` would put triggers in place."""
-        return bool(self._wanted)
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether rows can be captured in the present transaction."""
-        return self._prepared and self.is_current
-
     def follow_schema(self) -> None:
         """Outside a transaction: forget what was known of an older schema."""
         if not self.is_current:
             self._forget_schema()
-
-    def follows_view(self) -> bool:
-        """In a transaction that only reads: whether specs belong to its view, or can be had from there."""
-        if self.is_current:
-            return True
-        if not self._made_triggers:
-            self._forget_schema()
-        return self.is_current
 
     def renew(self) -> None:
         """Outside a transaction: make ready to capture, with wanted triggers in place."""
@@ -207,19 +187,20 @@ class Capture:
         self._spec_cache.clear()
         self._project = None
         self.guard.replicable.clear()
-        self.insert_shapes.clear()
-        self.quoted.clear()
-        self.waiting_plans.clear()
-        self.schema_version = None
+        self.unexecuted.clear()
+        self._version = None
 
-    def pin_schema_version(self, version: int) -> None:
-        """Outside a transaction: note a schema version that was read just now.
+    def follow_version(self, snapshot: Callable[[], Snapshot]) -> int:
+        """Outside a transaction: the replicated schema's version, for an entry that is made from specs.
 
         Specs of an older schema are forgotten after it was read, not before: so a spec may be of a
         newer schema than the version says, which is a conflict at apply, and never of an older one.
         """
-        self.follow_schema()
-        self.schema_version = version
+        version = snapshot().schema_version
+        if version != self._version:
+            self.follow_schema()
+            self._version = version
+        return version
 
     # -- triggers -------------------------------------------------------------------------------
 
@@ -379,33 +360,25 @@ class Capture:
                 (number, op, *values),
             )
 
-    def number_of(self, name: str) -> int:
-        """A number by which journal rows of our own can name the table's present spec."""
-        spec = self.spec(name)
-        for number, known in self.specs.items():
-            if known is spec:
-                return number
-        number = self._next_number
-        self._next_number += 1
-        self.specs[number] = spec
-        self._changed = True
-        self._widen(spec)
-        return number
-
     def length(self) -> int:
         """How many rows the journal has; they are numbered from 1, without gaps."""
         if not self._prepared:
             return 0
         return self.connection.execute(f"SELECT max(seq) FROM temp.{JOURNAL}").fetchone()[0] or 0
 
-    def entries(self, after: int = 0) -> list[tuple[int | None, str, Row]]:
-        """What was noted after so many rows, in order: spec number, what happened, values."""
+    def entries(self) -> list[tuple[int | None, str, Row]]:
+        """What was noted, in order: spec number, what happened, values."""
         if not self._prepared:
             return []
-        rows = self.connection.execute(
-            f"SELECT * FROM temp.{JOURNAL} WHERE seq > ? ORDER BY seq", (after,)
-        ).fetchall()
-        return [(row[1], row[2], row[4:]) for row in rows]
+        # The table is at least `WIDTH_MIN` wide, and fetching its NULLs would take most of the time.
+        width = max([4, *(len(spec.table.columns) for spec in self.specs.values())])
+        columns = ", ".join(f"c{position}" for position in range(min(width, self._width)))
+        rows = self.connection.rows(f"SELECT spec, op, {columns} FROM temp.{JOURNAL} ORDER BY seq")
+        return [(row[0], row[1], row[2:]) for row in rows]
+
+    def read_journal(self) -> Journal:
+        """The entries, and the specs that they name: a rollback forgets both."""
+        return Journal(self.entries(), dict(self.specs))
 
     def clear(self) -> None:
         """Forget what was noted (inside Django's `TestCase`, where no ROLLBACK does it)."""

@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import math
 import os
-import sqlite3
 import time
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3.transactions.local import STATE_SQL
 from raftdjango.conf import get_settings
 from raftdjango.consistency.recording import note_write
 from raftdjango.consistency.scopes import in_force
@@ -26,9 +24,6 @@ if TYPE_CHECKING:
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.002, 0.1
 """Between questions for an index that the cluster has not come to; doubled after each."""
-
-POLL_S = 0.000_3
-"""Between two looks for an entry that is on its way."""
 
 _proven: dict[str, tuple[float, int]] = {}
 """By database file: since when, by this process' clock, it is known to miss nothing, and by which index.
@@ -157,13 +152,10 @@ class Freshness:
 
     def _look(self) -> int:
         """Which entry the view that the connection has, or takes now, is of."""
-        transaction = self._replication.transaction
         try:
-            with transaction.undisturbed():
-                state = transaction.connection.execute(STATE_SQL).fetchone()
-        except sqlite3.OperationalError:
-            return 0  # its node has not set it up yet
-        return int(state[1]) if state else 0
+            return self._replication.transaction.local.snapshot().index
+        except ClusterUnavailable:
+            return 0  # Its node has not set it up yet.
 
     def _note_view(self, began_at: float) -> None:
         # The view is taken after this, so it shows what is known by now, at least.
@@ -177,7 +169,7 @@ class Freshness:
         if replication.nested.active:
             self._reach(level, moment)  # in the test's own transaction, which no other overtakes
         else:
-            replication.statements.renew(lambda: self._reach(level, moment))
+            replication.transaction.renew(lambda: self._reach(level, moment))
         self._note_view(began_at)
 
     # -- waiting --------------------------------------------------------------------------------
@@ -185,13 +177,6 @@ class Freshness:
     def reach(self, level: Level) -> None:
         """Wait until the local database shows what the level asks for now, whatever is in force."""
         self._reach(level, time.monotonic())
-
-    def come_to(self, index: int) -> None:
-        """Wait until the local database shows an entry that is in the leader's log."""
-        deadline, pause_s = time.monotonic() + get_settings().commit_timeout_s, POLL_S
-        while self._look() < index and time.monotonic() < deadline:
-            time.sleep(pause_s)
-            pause_s = min(pause_s * 2, PAUSE_S_MAX)
 
     def _reach(self, level: Level, moment: float) -> None:
         """Wait until the local database is what the level asks for at that moment."""

@@ -1,6 +1,6 @@
 """Statements that need no local execution: they name rows and literal values, nothing else.
 
-The compilers make the SQL as ever, and what is here reads it: a statement may go blind exactly when
+Django makes the SQL as ever, and this module reads it: a statement may go blind exactly when
 its text consists of columns and placeholders in the one shape that each kind has.  So no expression,
 no field's own placeholder and no join can be overlooked, whatever Django version made the text.  The
 parameters are turned into SQLite storage classes as the driver would, and texts that numeric columns make
@@ -15,6 +15,7 @@ import sqlite3
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.writeset import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere
 from raftdjango.writeset.pinning import builtin
 from raftdjango.writeset.repeatable import is_number
@@ -35,27 +36,6 @@ _CONSTANT_DEFAULT = re.compile(
     r"(NULL|TRUE|FALSE|[+-]?\s*(\d+(\.\d*)?|\.\d+)(E[+-]?\d+)?|0X[0-9A-F]+|X?'([^']|'')*')",
     re.IGNORECASE,
 )
-
-BY_KEY = re.compile(
-    r'(?:UPDATE (?P<updated>"(?:[^"]|"")+") SET (?P<set>.+)|DELETE FROM (?P<deleted>"(?:[^"]|"")+"))'
-    r' WHERE (?P<column>"(?:[^"]|"")+"\."(?:[^"]|"")+")'
-    r" (?:= (?P<one>%s)|IN \((?P<several>%s(?:, %s)*)\))",
-    re.DOTALL,
-)
-"""An UPDATE or DELETE of the rows whose keys it names, as Django's compilers write it."""
-
-
-@lru_cache(maxsize=1_000)
-def names_keys(sql: str) -> bool:
-    """Whether it is an UPDATE or DELETE that seems to name the keys of its rows."""
-    return BY_KEY.fullmatch(sql.partition(" RETURNING ")[0]) is not None
-
-
-@lru_cache(maxsize=1_000)
-def updated_by_key(sql: str) -> tuple[str, str]:
-    """Table and column of an UPDATE that seems to name the keys of its rows; else nothing."""
-    match = BY_KEY.fullmatch(sql)
-    return (match["updated"], match["column"]) if match and match["updated"] else ("", "")
 
 
 class NotLiteral(Exception):
@@ -126,24 +106,20 @@ class InsertShape(NamedTuple):
     """Where the values of numeric columns are."""
 
 
-def insert_shape(
-    connection: sqlite3.Connection,
-    spec: TableSpec,
-    names: Sequence[str],
-    *,
-    may_lack_key: bool = False,
-) -> InsertShape | None:
-    """The shape of an INSERT of the columns named; None if it has to be executed."""
+def _insert_shape(spec: TableSpec, names: Sequence[str]) -> InsertShape | None:
     table = spec.table
     try:
         columns = tuple(table.columns.index(name) for name in names)
         key = tuple(columns.index(place) for place in table.key)
     except ValueError:
         return None
-    if spec.needs_executing or not constant_defaults(connection, table, columns):
+    if not all(
+        _is_constant(default) for name, default in spec.defaults.items() if name not in names
+    ):
         return None
     numeric = tuple(at for at, place in enumerate(columns) if place in spec.numeric)
-    return InsertShape(table, columns, key, may_lack_key, numeric)
+    # Without AUTOINCREMENT, SQLite gives a deleted row's key again, and the applier would not.
+    return InsertShape(table, columns, key, spec.autoincrement, numeric)
 
 
 def insert_operation(
@@ -161,26 +137,15 @@ def insert_operation(
             return None
         (key,) = shape.key
         columns, row = columns[:key] + columns[key + 1 :], row[:key] + row[key + 1 :]
-    places, names = split_returning(shape.table, returning)
+    places, names = _split(shape.table.columns, *returning)
     return BlindInsert(shape.table, columns, row, places, names, None, lacks_key)
-
-
-def split_returning(table: Table, names: Sequence[str]) -> tuple[tuple[int, ...], tuple[str, ...]]:
-    """Columns to answer: those that travel by position, generated ones by name."""
-    return _split(table.columns, *names)
 
 
 @lru_cache(maxsize=1_000)
 def _split(columns: tuple[str, ...], *names: str) -> tuple[tuple[int, ...], tuple[str, ...]]:
+    """The columns to answer: those that travel by position, generated ones by name."""
     places = tuple(columns.index(name) for name in names if name in columns)
     return places, tuple(name for name in names if name not in columns)
-
-
-def returned_order(table: Table, names: Sequence[str]) -> list[int]:
-    """Where each name is in what a blind insert answers, as `split_returning` ordered it."""
-    places, generated = split_returning(table, names)
-    answered = [*(table.columns[place] for place in places), *generated]
-    return [answered.index(name) for name in names]
 
 
 class ByKey(NamedTuple):
@@ -228,19 +193,28 @@ def delete_operation(quoted: Quoted, sql: str, parameters: Sequence[Any]) -> Bli
 class Quoted:
     """How a table's names stand in SQL text, and what was read in texts so far."""
 
-    __slots__ = ("_texts", "key", "numeric", "positions", "source", "spec", "table")
+    __slots__ = ("_shapes", "_texts", "key", "numeric", "positions", "source", "spec", "table")
 
-    def __init__(self, spec: TableSpec, quote_name: Any) -> None:
+    def __init__(self, spec: TableSpec) -> None:
         self.source = table = spec.table
         self.spec = spec
         self.numeric = spec.numeric
-        self.table = quote_name(table.name)
-        self.positions = {quote_name(name): place for place, name in enumerate(table.columns)}
+        self.table = quote(table.name)
+        self.positions = {quote(name): place for place, name in enumerate(table.columns)}
         self.key = ""
         """The key column, qualified; empty where a key has several."""
         if len(table.key) == 1:
-            self.key = f"{self.table}.{quote_name(table.columns[table.key[0]])}"
+            self.key = f"{self.table}.{quote(table.columns[table.key[0]])}"
         self._texts: dict[str, ByKey | None] = {}
+        self._shapes: dict[tuple[str, ...], InsertShape | None] = {}
+
+    def insert_shape(self, names: tuple[str, ...]) -> InsertShape | None:
+        """The shape of an INSERT of these columns; None if it has to be executed."""
+        if names not in self._shapes:
+            if len(self._shapes) >= TEXTS_MAX:
+                self._shapes.clear()
+            self._shapes[names] = _insert_shape(self.spec, names)
+        return self._shapes[names]
 
     def affinity(self, place: int) -> str:
         """Of the column there: what SQLite makes of its values, as far as that matters."""
@@ -317,18 +291,8 @@ def _keys(quoted: Quoted, parameters: Sequence[Any]) -> tuple[Row, ...] | None:
     return tuple((key,) for key in keys)
 
 
-def constant_defaults(connection: sqlite3.Connection, table: Table, columns: Sequence[int]) -> bool:
-    """Whether every column that an INSERT leaves out gets the same value on every node."""
-    left_out = {table.columns[place] for place in range(len(table.columns)) if place not in columns}
-    if not left_out:
-        return True
-    rows = connection.execute("SELECT name, dflt_value FROM pragma_table_info(?)", (table.name,))
-    return all(_is_constant(default) for name, default in rows.fetchall() if name in left_out)
-
-
-def _is_constant(default: str | None) -> bool:
-    if default is None:
-        return True
+def _is_constant(default: str) -> bool:
+    """Whether a column that an INSERT leaves out gets the same value on every node."""
     text = default.strip()
     while text.startswith("(") and text.endswith(")"):
         text = text[1:-1].strip()

@@ -34,6 +34,9 @@ class Kind(Enum):
     )  # That of `Enum` is written in Python, and each statement needs it often.
 
 
+SAVEPOINTS = frozenset({Kind.SAVEPOINT, Kind.RELEASE, Kind.ROLLBACK_TO})
+WRITES = frozenset({Kind.WRITE, Kind.SEQUENCE, Kind.SCHEMA})
+
 _FIRST_WORDS = {
     "SELECT": Kind.READ,
     "VALUES": Kind.READ,
@@ -69,8 +72,9 @@ _ROLLBACK_TO = re.compile(
 _SAVEPOINT_NAME = re.compile(
     r"(?:SAVEPOINT|RELEASE(?:\s+SAVEPOINT)?)\s+(.+?)\s*;?\s*$", re.IGNORECASE | re.DOTALL
 )
-_INSERT = re.compile(rf"{_IGNORED}INSERT\s+INTO\b", re.IGNORECASE | re.DOTALL)
-_UPSERT = re.compile(r"\bON\s+CONFLICT\b.*\bDO\s+UPDATE\b", re.IGNORECASE | re.DOTALL)
+_BEGIN = re.compile(
+    rf"{_IGNORED}BEGIN\b\s*(DEFERRED|IMMEDIATE|EXCLUSIVE|)", re.IGNORECASE | re.DOTALL
+)
 _SEQUENCE_TARGET = re.compile(
     r"\s*(?:UPDATE(?:\s+OR\s+\w+)?|DELETE\s+FROM|INSERT(?:\s+OR\s+\w+)?\s+INTO|REPLACE\s+INTO)"
     r"\s+(?:[\"`\[]?main[\"`\]]?\s*\.\s*)?[\"`\[']?sqlite_sequence\b",
@@ -95,23 +99,10 @@ def classify(sql: str) -> Kind:
     return kind
 
 
-@lru_cache(maxsize=2048)
-def is_insert(sql: str) -> bool:
-    """Whether it puts new rows into a table, or fails; one that ignores or replaces rows in its way does not."""
-    return _INSERT.match(sql) is not None
-
-
-@lru_cache(maxsize=2048)
-def inserted_into(sql: str) -> str:
-    """The table that an INSERT names, as it stands there."""
-    match = _INSERT.match(sql)
-    return "" if match is None else sql[match.end() :].split(None, 1)[0].partition("(")[0]
-
-
-@lru_cache(maxsize=2048)
-def has_upsert(sql: str) -> bool:
-    """Whether it updates the row that is in its way."""
-    return _UPSERT.search(sql) is not None
+def begun_mode(sql: str) -> str | None:
+    """The mode that a BEGIN names, empty if it names none; None for any other statement."""
+    match = _BEGIN.match(sql)
+    return None if match is None else match[1].upper()
 
 
 def savepoint_name(sql: str) -> str:

@@ -1,56 +1,37 @@
-"""`select_for_update()`: the block waits until it has the rows to itself, and they must still be so when it commits.
+"""`select_for_update()` locks the rows that a query has read.
 
-The query selects the keys of the rows that it reads besides what it was made to select, of every table in
-its FROM, as other databases lock the rows of all these; `of` names fewer.  The leader gives these rows to
-one block at a time.  Where others may have changed them since the block's view, the query is run again.
-The keys must be of the same execution: which rows come may be the plan's choice, and a query for the keys
-alone has another plan.
+The plain form takes the write lock first, so it sees every earlier commit.  `skip_locked` and `nowait` take rows
+only, so queue workers run side by side.  A query that gives no rows of a table, as with aggregates, takes the
+write lock alone.
+
+The query selects the keys of its rows besides what it was made to select.  They must be of the same execution:
+which rows come may be the plan's choice, and a query for the keys alone has another plan.
 """
 
 from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from django.db import NotSupportedError
 from django.db.models import Q
 from django.db.models.expressions import RawSQL
 from django.db.models.sql import compiler
-from django.db.models.sql.constants import CURSOR, GET_ITERATOR_CHUNK_SIZE, MULTI, ROW_COUNT, SINGLE
+from django.db.models.sql.constants import CURSOR, MULTI, SINGLE
 
-from raftdjango.backends.sqlite3.transactions.block import State
-from raftdjango.backends.sqlite3.transactions.claims import by_key
-from raftdjango.writeset import Wanted
+from raftdjango.writeset import Claim, Wanted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Sequence
 
-    from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.writeset import Row, Table
+    from raftdjango.backends.sqlite3.transactions.transaction import Transaction
+    from raftdjango.writeset import Table
 
-ROUNDS_MAX = 1_000
-"""Queries until enough rows are found that no other block has (`skip_locked`)."""
-NO_ROWS = (
-    "select_for_update() cannot protect the rows of {}: what it gives are no rows of a "
-    "table. Find their keys first, then select these for update: "
-    "Model.objects.select_for_update().filter(pk__in=keys)."
-)
 SKIP_OTHERS = (
     'select_for_update(skip_locked=True) cannot pass over rows of other tables than "{}" alone: name it, '
     'too, by of=("self", ...).'
-)
-NO_NAMES = (
-    'select_for_update() cannot protect the rows of "{}", which is no table whose rows have a key (but '
-    "a view, perhaps). Select them from the tables behind it, or name in of=(...) those to protect."
-)
-OTHER_TEXTS = (
-    "select_for_update() cannot protect rows while the connection has a text_factory of its own, which "
-    "may change their keys. Set it back to str."
-)
-WITHIN = (
-    "select_for_update() cannot protect rows that are only read in a subquery. Select them for "
-    "update in a query of their own, and filter by the keys found."
 )
 
 
@@ -60,87 +41,47 @@ class SQLCompiler(compiler.SQLCompiler):
     connection: Any
     having: Any
     qualify: Any
-    _keys: list[tuple[Table, int]]
-    """The tables whose keys follow what is selected, and how many columns of each."""
+    _locks_rows = False
+    _tables: Sequence[Table] = ()
+    """The tables whose keys follow what is selected; that of the query's model is the first."""
 
-    def get_extra_select(self, order_by: Any, select: Any) -> Any:
-        """Select the keys of the rows to be protected, too; Django takes them off subqueries."""
-        extra = super().get_extra_select(order_by, select)
-        self._keys = []
-        if not self.query.select_for_update or self.query.explain_info:
-            return extra
-        if self.query.subquery:
-            self.connection.replication.for_update_within = True
-            return extra
-        if getattr(self.connection.connection, "text_factory", str) is not str:
-            raise NotSupportedError(OTHER_TEXTS)
-        self._refuse_what_gives_no_rows()
-        return [*extra, *self._select_keys()]
-
-    def get_combinator_sql(self, combinator: str, *args: Any, **kwargs: Any) -> Any:
-        """Refuse to protect what a part of it reads."""
-        if any(query.select_for_update for query in self.query.combined_queries):
-            raise NotSupportedError(NO_ROWS.format(f"a combined query ({combinator}())"))
-        return super().get_combinator_sql(combinator, *args, **kwargs)
-
-    def execute_sql(
-        self,
-        result_type: Any = MULTI,
-        chunked_fetch: bool = False,  # noqa: FBT001, FBT002 - Django's
-        chunk_size: int = GET_ITERATOR_CHUNK_SIZE,
-    ) -> Any:
-        """Run the query; with `select_for_update()`, have its rows checked at commit."""
-        replication: Replication = self.connection.replication
-        replication.for_update_within = False
-        if self.query.select_for_update and not self.query.explain_info:
-            if self.connection.get_autocommit():
-                # As Django's own SQLite backend does: there is no block that the rows could be kept for.
-                return self._rows_as_they_are(result_type, chunked_fetch, chunk_size)
-            result = self._rows_for_update(result_type)
-        else:
-            result = super().execute_sql(result_type, chunked_fetch, chunk_size)
-        if replication.for_update_within:
-            raise NotSupportedError(WITHIN)
-        return result
-
-    def _rows_as_they_are(self, *how: Any) -> Any:
+    def as_sql(self, *args: Any, **kwargs: Any) -> Any:
+        """As Django's.  Outside of transactions `select_for_update()` does nothing, as on Django's own backend."""
+        if not (self.query.select_for_update and self.connection.get_autocommit()):
+            return super().as_sql(*args, **kwargs)
         self.query.select_for_update = False
         try:
-            return super().execute_sql(*how)
+            return super().as_sql(*args, **kwargs)
         finally:
             self.query.select_for_update = True
 
-    def _refuse_what_gives_no_rows(self) -> None:
-        query = self.query
-        for found, name in [
-            (query.combinator, f"a combined query ({query.combinator}())"),
-            (query.distinct, "a query with distinct()"),
-            (query.group_by is not None or self.having, "a query with aggregates"),
-            (self.qualify, "a query filtered by a window function"),
-        ]:
-            if found:
-                raise NotSupportedError(NO_ROWS.format(name))
-
-    def _select_keys(self) -> list[Any]:
-        replication: Replication = self.connection.replication
+    def get_extra_select(self, order_by: Any, select: Any) -> Any:
+        """Select the keys of the rows to be locked, too."""
+        extra, query = super().get_extra_select(order_by, select), self.query
+        if not self._locks_rows:
+            return extra
+        self._tables = tables = []
+        is_computed = query.combinator or query.distinct or query.group_by is not None
+        if (
+            is_computed
+            or self.having
+            or self.qualify
+            or self.connection.connection.text_factory is not str
+        ):
+            return extra
         columns = []
-        for alias, name in self._tables_to_protect().items():
-            table = replication.table(name)
-            if table is None:
-                raise NotSupportedError(NO_NAMES.format(name))
-            self._keys.append((table, len(table.key)))
-            types = replication.capture.spec(table.name).key_types
-            for place, declared in zip(table.key, types, strict=True):
-                column = self.connection.ops.quote_name(table.columns[place])
-                sql = f"{self._quoted(alias)}.{column}"
-                if _is_converted(declared):
-                    # The plus hides the declared type: storage values, not what the driver makes of them.
-                    sql = f"+{sql}"
-                columns.append((RawSQL(sql, ()), (sql, ()), None))  # noqa: S611 - quoted
-        return columns
+        for alias, name in self._tables_to_lock().items():
+            if (spec := self.connection.replication.spec(name)) is not None:
+                tables.append(spec.table)
+                for column in (spec.table.columns[place] for place in spec.table.key):
+                    # A plus hides the declared type, so the driver gives the stored value.  It may cost an index.
+                    plus = "+" if _is_converted(spec.types[column]) else ""
+                    sql = f"{plus}{self._quoted(alias)}.{self.connection.ops.quote_name(column)}"
+                    columns.append((RawSQL(sql, ()), (sql, ()), None))  # noqa: S611 - quoted
+        return [*extra, *columns]
 
-    def _tables_to_protect(self) -> dict[str, str]:
-        """All in FROM, or those that `of` names: alias to table."""
+    def _tables_to_lock(self) -> dict[str, str]:
+        """All tables in FROM, or those that `of` names, by alias."""
         query = self.query
         tables = {
             alias: query.alias_map[alias].table_name
@@ -148,104 +89,95 @@ class SQLCompiler(compiler.SQLCompiler):
             if count and alias in query.alias_map
         }
         for name in query.extra_tables:
-            alias = query.table_map.get(name, [name])[0]
-            tables.setdefault(alias, name)
+            tables.setdefault(query.table_map.get(name, [name])[0], name)
         named = set(self.get_select_for_update_of_arguments())
-        if named:
-            # Where it names nothing that is selected, all of them, as elsewhere.
-            return {a: t for a, t in tables.items() if self._quoted(a) in named}
-        return tables
+        return {a: t for a, t in tables.items() if not named or self._quoted(a) in named}
 
     def _quoted(self, alias: str) -> str:
-        """As it stands in the query's columns; Django 6.1 has another name for it."""
+        """The alias as it stands in the query's columns; Django 6.1 has another name for the method."""
         quote = getattr(self, "quote_name", None) or self.quote_name_unless_alias
         return str(quote(alias))
 
-    def _rows_for_update(self, result_type: Any) -> Any:
-        if result_type == CURSOR:
-            raise NotSupportedError(
-                "select_for_update() cannot protect rows that are fetched from a cursor later."
-            )
-        self._see_tables_as_they_are()
-        for _ in range(ROUNDS_MAX):
+    def execute_sql(self, result_type: Any = MULTI, *args: Any, **kwargs: Any) -> Any:
+        """Run the query; with `select_for_update()` in a transaction, lock its rows."""
+        query = self.query
+        if (
+            not query.select_for_update
+            or query.explain_info
+            or result_type not in {MULTI, SINGLE}
+            or self.connection.get_autocommit()
+            or self.connection.replication.nested.active
+        ):
+            return super().execute_sql(result_type, *args, **kwargs)
+        self.connection.ensure_connection()
+        transaction: Transaction = self.connection.replication.transaction
+        transaction.for_update, self._locks_rows = Wanted.WAIT, True
+        if query.select_for_update_nowait:
+            transaction.for_update = Wanted.NOWAIT
+        elif query.select_for_update_skip_locked:
+            transaction.for_update = Wanted.SKIP
+        try:
+            rows = self._locked_rows(transaction, transaction.for_update, result_type)
+        finally:
+            transaction.for_update, self._locks_rows = None, False
+        selected = [row[: self.col_count] for row in rows]
+        return [selected] if result_type == MULTI else next(iter(selected), None)
+
+    def _locked_rows(self, transaction: Transaction, wanted: Wanted, result_type: Any) -> list[Any]:
+        """Execute the query until it gives only rows that the transaction has locked."""
+        while True:
+            transaction.follow_schema()
             cursor = super().execute_sql(CURSOR)
             if cursor is None:  # It is empty whatever the tables hold.
-                return iter([]) if result_type == MULTI else None
+                return []
             with closing(cursor):
-                # All at once, iterator() or not: each of them is remembered until the commit anyway.
-                rows = [cursor.fetchone()] if result_type == SINGLE else cursor.fetchall()
-            rows = [row for row in rows if row is not None]
-            if self._has_to_itself(rows):
+                rows: list[Any] = (
+                    cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall()
+                )
+            claims = [self._claims_of(row) for row in rows]
+            # An outer join without a match has no row to lock.
+            named = (claim for row in claims for claim in row if None not in claim.values)
+            taken = transaction.lock_rows(named, wanted, cursor.answer)
+            if taken == []:
                 break
-        selected = self._protect(rows)
-        if result_type == SINGLE:
-            return selected[0] if selected else None
-        if result_type == ROW_COUNT:
-            return len(selected)
-        return [selected] if result_type == MULTI else None
+            if taken:
+                others = set(taken)
+                self._narrow(~self._any_of([row for row in claims if not others.isdisjoint(row)]))
+        is_full = not self.query.low_mark and len(rows) == self.query.high_mark
+        if wanted is Wanted.SKIP and is_full and self._has_own_keys:
+            # A queue worker may pass over any row, so a newer job that sorts first is no conflict in its replay.
+            executed = self.as_sql()[0]
+            self._narrow(self._any_of(claims))
+            sql, params = self.as_sql()
+            transaction.block.script.rewrite(
+                executed, lambda step: replace(step, sql=sql, params=params)
+            )
+        return rows
 
-    def _has_to_itself(self, rows: list[Any]) -> bool:
-        """Claim the rows; False where the query has to be run again."""
-        replication: Replication = self.connection.replication
-        if replication.in_autocommit() or replication.nested.active:
-            return True
-        wanted = Wanted.WAIT
-        if self.query.select_for_update_nowait:
-            wanted = Wanted.NOWAIT
-        elif self.query.select_for_update_skip_locked:
-            wanted = Wanted.SKIP
-        claims = [
-            claim for table, keys in self._keys_of(rows) for claim in by_key(table.name, keys)
+    def _claims_of(self, row: Sequence[Any]) -> list[Claim]:
+        """The rows of tables that a row of the result is made of."""
+        keys = iter(row[len(row) - sum(len(table.key) for table in self._tables) :])
+        return [
+            Claim(table.name, (), tuple(next(keys) for _ in table.key)) for table in self._tables
         ]
-        taken = replication.statements.claim_read(claims, wanted)
-        if taken:
-            self._pass_over(rows, {(claim.table, claim.values) for claim in taken})
-        return taken == ()
 
-    def _pass_over(self, rows: list[Any], taken: set[tuple[str, Row]]) -> None:
-        """Have the query leave out rows that other blocks keep."""
-        base = self.query.get_meta().db_table
-        found = {table.name: keys for table, keys in self._keys_by_row(rows)}
-        if base not in found:
-            raise NotSupportedError(SKIP_OTHERS.format(base))
-        others = {
-            found[base][place]
-            for place in range(len(rows))
-            if any((name, keys[place]) in taken for name, keys in found.items())
-        }
-        keys = [key[0] if len(key) == 1 else key for key in others]
-        self.query = self.query.clone()  # which is the queryset's own
-        self.query.add_q(~Q(pk__in=keys))
+    @property
+    def _has_own_keys(self) -> bool:
+        return bool(self._tables) and self._tables[0].name == self.query.get_meta().db_table.strip(
+            '"'
+        )
 
-    def _see_tables_as_they_are(self) -> None:
-        """Keys are of the schema that the query will meet, though another node changed it since."""
-        replication: Replication = self.connection.replication
-        if replication.in_autocommit():
-            return
-        replication.ensure_begun()
-        while replication.transaction.state is State.READING and not replication.capture.is_current:
-            replication.statements.rerun(immediate=False)
+    def _any_of(self, rows: list[list[Claim]]) -> Q:
+        if not self._has_own_keys:
+            raise NotSupportedError(SKIP_OTHERS.format(self.query.get_meta().db_table))
+        return Q(
+            pk__in=[key[0] if len(key) == 1 else key for key in (row[0].values for row in rows)]
+        )
 
-    def _keys_by_row(self, rows: list[Any]) -> Iterator[tuple[Table, list[Row]]]:
-        """Of each table to be protected, the key in each row."""
-        stop = -sum(count for _, count in self._keys)
-        for table, count in self._keys:
-            start, stop = stop, stop + count
-            yield table, [tuple(row[start : stop or None]) for row in rows]
-
-    def _keys_of(self, rows: list[Any]) -> Iterator[tuple[Table, list[Row]]]:
-        """Those that are there, each once: an outer join without a match has no row to keep."""
-        for table, keys in self._keys_by_row(rows):
-            yield table, [key for key in dict.fromkeys(keys) if None not in key]
-
-    def _protect(self, rows: list[Any]) -> list[Any]:
-        """Have the rows' keys validated at commit; the rows without the keys."""
-        for table, keys in self._keys_of(rows):
-            self.connection.replication.lock_for_update(table.name, keys)
-        stop = -sum(count for _, count in self._keys)
-        return [row[: stop or None] for row in rows]
+    def _narrow(self, condition: Q) -> None:
+        self.query = self.query.clone()  # The original is the queryset's own.
+        self.query.add_q(condition)
 
 
 def _is_converted(declared_type: str) -> bool:
-    name = declared_type.partition(" ")[0].partition("(")[0].upper()
-    return name in sqlite3.converters
+    return declared_type.partition(" ")[0].partition("(")[0] in sqlite3.converters

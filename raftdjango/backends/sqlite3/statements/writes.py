@@ -1,161 +1,149 @@
-"""A write, executed so that what it does can travel: as rows that were captured, or as the statement itself."""
+"""Executes a write so that what it does can travel: as captured rows, or as the statement itself."""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING
+import time
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.capture import journal, project_triggers
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
 from raftdjango.backends.sqlite3.cursor import storage_parameters
-from raftdjango.backends.sqlite3.statements.classify import (
-    Kind,
-)
-from raftdjango.backends.sqlite3.statements.keys import (
-    Keyless,
-    Reservation,
-    execute_with_triggers,
-    filled_by_triggers,
-    read_keyless,
-)
-from raftdjango.backends.sqlite3.transactions.local import GaveWay, LocalTransaction
+from raftdjango.backends.sqlite3.statements.classify import SAVEPOINTS, Kind
+from raftdjango.backends.sqlite3.transactions.local import State
 from raftdjango.backends.sqlite3.transactions.script import Statement
-from raftdjango.exceptions import (
-    NotReplicable,
-)
+from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset.pinning import unpinnable
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.backends.sqlite3.transactions.local import LocalTransaction
 
 OWN_SAVEPOINT = "raftdjango_statement"
+LEVEL_S, POLL_S = 3.0, 0.25
+"""A new cluster learns within that time which level all its nodes know."""
 
 
-class Writes:
-    """Those of one connection."""
-
-    def __init__(self, replication: Replication, transaction: LocalTransaction) -> None:
-        self.replication = replication
-        self.transaction = transaction
-
-    def capture(self, statement: Statement) -> None:
-        """Execute a write so that what it does can travel."""
-        if not statement.is_of_rows:
-            self._as_statement(statement)
-            return
-        with self.transaction.undisturbed():
-            self.transaction.capture.let_fire(statement.sql)
-        try:
-            self._capture_rows(statement)
-        except WritesVirtualTable:
-            self._as_statement(statement)
-            with self.transaction.undisturbed():
-                self.transaction.capture.forget_statements()  # The same text may come again.
-
-    def _capture_rows(self, statement: Statement) -> None:
-        keyless = read_keyless(
-            statement.sql,
-            statement.params,
-            many=statement.many,
-            spec_of=self.transaction.capture.spec,
+def check(replication: Replication, statement: Statement) -> None:
+    """Refuse a statement that cannot be replicated, by its kind."""
+    kind, transaction = statement.kind, replication.transaction
+    if kind in {Kind.READ, Kind.WRITE}:
+        return
+    word = statement.sql.split(maxsplit=1)[0].upper()
+    if kind is Kind.REFUSED:
+        path = replication.wrapper.settings_dict["NAME"]
+        way = f" Run `sqlite3 {path} VACUUM` on each machine." if word == "VACUUM" else ""
+        raise NotReplicable(
+            f"Not replicable: {word} would work on this machine's database file alone.{way}"
         )
-        if keyless is None:
-            self._run_with_triggers(statement)
-        else:
-            self._run_keyless(statement, keyless)
-
-    def _run_with_triggers(self, statement: Statement) -> None:
-        """Execute it, with keys for the rows that the project's triggers insert."""
-        filled = filled_by_triggers(self.transaction, statement)
-        run = partial(self.transaction.run, statement.run)
-        if not filled:
-            run()
-            return
-        self._own_savepoint("SAVEPOINT")
-        try:
-            execute_with_triggers(self.replication.wrapper, filled, run, self._undo_own)
-        finally:
-            self._own_savepoint("RELEASE")
-
-    def _run_keyless(self, statement: Statement, keyless: Keyless) -> None:
-        """Execute what leaves keys to SQLite, so that it gets some that no other node gives."""
-        reservation = Reservation(self.replication.wrapper, keyless)
-        run = partial(self._run_with_triggers, statement)
-        if keyless.places:
-            reservation.write_out(statement, run)
-            return
-        if keyless.rows is not None:
-            reservation.execute(run)
-            return
-        self._own_savepoint("SAVEPOINT")
-        try:
-            reservation.execute_counted(run, self._undo_own)
-        finally:
-            self._own_savepoint("RELEASE")
-
-    def _as_statement(self, statement: Statement) -> None:
-        """Execute what travels as a statement, on the machine's terms that its entry will carry."""
-        capture = self.transaction.capture
-        made = project_triggers.makes(statement.sql)
-        if made and self.replication.client.level() < project_triggers.LEVEL:
+    if kind is Kind.TRANSACTION:
+        raise NotReplicable(
+            f"Not replicable: {word} in SQL would go around replication. "
+            "Use django.db.transaction (atomic(), commit(), rollback())."
+        )
+    if kind in SAVEPOINTS and replication.wrapper.autocommit:
+        raise NotReplicable(
+            "Not replicable: a savepoint outside a transaction would be a transaction of its "
+            "own. Use django.db.transaction.atomic()."
+        )
+    if (
+        kind is Kind.PRAGMA
+        and transaction.is_open
+        and "case_sensitive_like" in statement.sql.lower()
+    ):
+        raise NotReplicable(
+            "Not replicable: PRAGMA case_sensitive_like inside a transaction would have other rows found by the "
+            "statements before it, should they be run again. Set it outside."
+        )
+    if kind is Kind.SCHEMA and project_triggers.makes(statement.sql):
+        if transaction.local.state is not State.WRITING:
+            await_level(replication, project_triggers.LEVEL)
+        if replication.client.level() < project_triggers.LEVEL:
             raise NotReplicable(
                 "Not replicable yet: triggers and full-text tables need all nodes to know them, and one is "
                 "of an earlier release or has not been up since the cluster was formed. Upgrade or start "
                 "it, then run this again."
             )
-        if made == "TRIGGER":
-            with self.transaction.undisturbed():
-                statement.sql = capture.replicable_trigger(statement.sql)
-        elif reason := (
-            unpinnable(statement.sql) or self.transaction.connection.only_here(statement.sql)
-        ):
-            raise NotReplicable(f"Not replicable: {reason}. The statement was: {statement.sql}")
-        with self.transaction.undisturbed():
-            capture.let_rest()
-            capture.drop_triggers()
-        pins = journal.new_pins()
+
+
+def await_level(replication: Replication, level: int) -> None:
+    """Wait a moment for a cluster that has just formed to reach this level."""
+    deadline = time.monotonic() + LEVEL_S
+    while replication.client.level() < level and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+        replication.refresh()
+
+
+def capture(local: LocalTransaction, statement: Statement) -> None:
+    """Execute a write in the local transaction, and leave what it does in the journal."""
+    if not statement.is_of_rows:
+        _as_statement(local, statement)
+        return
+    local.capture.let_fire(statement.sql)
+    try:
+        local.run(statement.run)
+    except WritesVirtualTable:
+        _as_statement(local, statement)
+        local.capture.forget_statements()  # The same text may come again.
+
+
+def _as_statement(local: LocalTransaction, given: Statement) -> None:
+    """Execute what travels as a statement, with the time and the random numbers that its entry will carry."""
+    capture, sql = local.capture, given.sql
+    if project_triggers.makes(sql) == "TRIGGER":
+        sql = capture.replicable_trigger(sql)
+    elif reason := unpinnable(sql) or local.connection.only_here(sql):
+        raise NotReplicable(f"Not replicable: {reason}. The statement was: {sql}")
+    driver_sql = given.cursor.driver_sql(sql, given.params)
+    capture.let_rest()
+    capture.drop_triggers()
+    pins = journal.new_pins()
+    done: list[Any] = []
+
+    def each_execution() -> Iterator[Any]:
+        for params in given.params:
+            yield params
+            done.append(params)
+
+    params = each_execution() if given.many else given.params
+    statement = Statement(
+        given.cursor, sql, params, many=given.many, as_statement=given.as_statement
+    )
+    try:
         with capture.guard.as_statement(), capture.pinning.pinned(pins):
-            self._run_whole(statement)
+            _run_whole(local, statement)
+        done += [] if given.many else [params]
+    finally:
         capture.schema_changed()
-        self.transaction.block.schema_changed = True
-        sql = statement.cursor.driver_sql(statement.sql, statement.params)
-        # Outside of the transaction, what is noted with foreign keys off would stay.
-        with self.transaction.undisturbed():
-            for params in statement.params if statement.many else [statement.params]:
-                journal.note_statement(capture, sql, storage_parameters(params), pins)
+        # An executemany() that fails keeps what it has done, unless SQLite has rolled everything back.
+        for params in done if local.connection.in_transaction else ():
+            journal.note_statement(capture, driver_sql, storage_parameters(params), pins)
 
-    def _run_whole(self, statement: Statement) -> None:
-        """Run it, and undo it if it made a table whose rows could never be replicated.
 
-        Not so inside `as_statements()`: on its way to another primary key the schema editor copies
-        through a table that has none.
-        """
-        transaction = self.transaction
-        if statement.kind is not Kind.SCHEMA or statement.as_statement:
-            transaction.run(statement.run)
-            return
-        self._own_savepoint("SAVEPOINT")
-        try:
-            transaction.run(statement.run)
-            transaction.capture.schema_changed()
-            for table in transaction.guard.created:
-                transaction.capture.spec(table)
-        except GaveWay:
-            raise
-        except BaseException:
-            transaction.check()
-            self._own_savepoint("ROLLBACK TO", "RELEASE")
-            transaction.capture.schema_changed()
-            raise
-        self._own_savepoint("RELEASE")
+def _run_whole(local: LocalTransaction, statement: Statement) -> None:
+    """Run it, and undo it if it made a table whose rows could never be replicated.
 
-    def _own_savepoint(self, *verbs: str) -> None:
-        with self.transaction.guard.unlocked():
-            if not self.transaction.connection.in_transaction:
-                return  # All is undone already.
-            for verb in verbs:
-                self.transaction.connection.execute(f"{verb} {OWN_SAVEPOINT}")
+    Not so inside `as_statements()`: on its way to another primary key the schema editor copies
+    through a table that has none.
+    """
+    if statement.kind is not Kind.SCHEMA or statement.as_statement:
+        local.run(statement.run)
+        return
+    _own_savepoint(local, "SAVEPOINT")
+    try:
+        local.run(statement.run)
+        local.capture.schema_changed()
+        for table in local.guard.created:
+            local.capture.spec(table)
+    except BaseException:
+        _own_savepoint(local, "ROLLBACK TO")
+        raise
+    finally:
+        _own_savepoint(local, "RELEASE")
 
-    def _undo_own(self) -> None:
-        self._own_savepoint("ROLLBACK TO")
-        self.transaction.capture.undone()
+
+def _own_savepoint(local: LocalTransaction, verb: str) -> None:
+    with local.guard.unlocked():
+        if local.connection.in_transaction:  # Else all is undone already.
+            local.connection.execute(f"{verb} {OWN_SAVEPOINT}")

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from django.db import IntegrityError, OperationalError
 
-from raftdjango.backends.sqlite3.capture import journal
-from raftdjango.backends.sqlite3.transactions import pieces
+from raftdjango.backends.sqlite3.capture.journal import operations
+from raftdjango.backends.sqlite3.statements.explain import ANY_TABLE
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.consistency.recording import note_commit, proposing
@@ -22,21 +22,19 @@ from raftdjango.exceptions import (
     TransactionTooLarge,
 )
 from raftdjango.naming import row_name
-from raftdjango.writeset import ChangeWhere, Command, Verdict, VerdictKind, WriteSet, encode_command
-from raftdjango.writeset.chosen_keys import keys_chosen, with_remedy
-from raftdjango.writeset.immutable import immutable
+from raftdjango.writeset import Command, Reads, Verdict, VerdictKind, WriteSet, encode_command
+from raftdjango.writeset.chosen_keys import with_remedy
 
 if TYPE_CHECKING:
+    from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.backends.sqlite3.statements.blind import BlindOperation
-    from raftdjango.backends.sqlite3.transactions.block import Block
     from raftdjango.client import Outcome
-    from raftdjango.writeset import Body
+    from raftdjango.writeset import Body, ChangeWhere
 
-SCHEMA_CHANGED = (
-    "The database's schema was changed while this transaction ran. "
-    "Nothing was written; run it again."
-)
+ATTEMPTS_MAX = 50
+"""How often the worker proposes a transaction that has lost the write lock on its way."""
+SCHEMA_CHANGED = "The database's schema was changed while this transaction ran."
+CAME_FIRST = "Another transaction came first. Nothing was written; run it again."
 MIGRATION_LOCK_LOST = (
     "This migrate was paused or cut off for too long, and another migrate has taken its lock. The present "
     "transaction wrote nothing."
@@ -49,114 +47,69 @@ _CONSTRAINTS = {
 }
 
 
-@immutable
-class Unit:
-    """What one transaction came to, apart from the connection that made it."""
-
-    write_set: WriteSet
-    applied_index: int
-    """Of the snapshot that it was captured on."""
-
-
-def collect(replication: Replication) -> Unit | None:
-    """What the block changed, as a write-set; None if no row did.  Call it before rolling back."""
-    transaction = replication.transaction
-    block: Block = transaction.block
-    with transaction.undisturbed():
-        chosen = (keys_chosen(table, first) for table, first in block.keys_chosen.items())
-        changes = block.waiting or journal.operations(replication.capture)
-        operations = (*chosen, *block.protected, *changes)
-        if not any(journal.changes_something(operation) for operation in operations):
-            return None
-        recorder = transaction.recorder
-        write_set = WriteSet(
-            schema_version=block.schema_version,
-            operations=operations,
-            foreign_keys_off=block.foreign_keys_off,
-            reads=None if recorder is None else recorder.reads(block.applied_index),
-        )
-        if not block.waiting:
-            write_set = replication.verifiable(write_set)
-        return Unit(write_set, block.applied_index)
+def collect(
+    replication: Replication, journal: Journal, condition: ChangeWhere | None = None
+) -> WriteSet | None:
+    """The write-set of the journal, or of a DELETE that was not executed; None if no row has changed."""
+    changes = tuple(operations(journal)) if condition is None else (condition,)
+    if not changes:
+        return None
+    snapshot = replication.transaction.block.snapshot
+    write_set = WriteSet(
+        snapshot.schema_version,
+        changes,
+        foreign_keys_off=not replication.capture.minds_foreign_keys(),
+        # Safety rests on this, and not on the lock: the entry is void if any write came in between.
+        reads=Reads(snapshot.index, (ANY_TABLE,), ()),
+    )
+    return write_set if condition else replication.verifiable(write_set)
 
 
-def propose(replication: Replication, unit: Unit) -> TransactionConflict | None:
-    """Propose a write-set and wait until it is applied here.
+def propose(replication: Replication, write_set: WriteSet) -> TransactionConflict | None:
+    """Propose a transaction's write-set, which ends its locks, and wait until it is applied here.
 
-    Answers what beat it, if it may win when it is run again; raises what else became of it.
+    Returns the conflict if a replay may help, and raises any other error.  After `LockedOut` the locks go on.
     """
-    proposal_id, command = _encode(replication, unit.write_set)
-    staged, write_set = pieces.split(replication, unit.write_set, len(command))
-    if staged:
-        try:
-            pieces.stage(replication.client, staged)
-            outcome = propose_body(replication, write_set)
-        finally:
-            pieces.unstage(replication.client, staged)
-    else:
-        outcome = _send(replication, write_set, proposal_id, command)
-    block = replication.transaction.block
+    transaction = replication.transaction
+    outcome = propose_body(replication, write_set, transaction.lock.token, may_send_back=True)
+    transaction.lock.forget()
     try:
-        raise_verdict(
-            outcome, nothing_between=outcome.log_index == unit.applied_index + len(staged) + 1
-        )
+        raise_verdict(outcome, nothing_between=write_set.reads is not None and not outcome.final)
     except TransactionConflict as conflict:
-        # Keys that the block's code knows are taken now, or a test wants it to lose.
-        if block.alone is None and (block.keys_chosen or outcome.final):
+        if outcome.final and transaction.block.alone is None:
             raise
         return conflict
     return None
 
 
-def propose_blind(
-    replication: Replication, operations: tuple[BlindOperation, ...]
-) -> Verdict | None:
-    """Have the applier execute the operations as one entry; the verdict, always an applied one.
-
-    Several only for the rows of one INSERT; `Verdict.rows` has one row for each that returns.
-    Raises `IntegrityError`, `TransactionConflict` and the rest of `raftdjango.exceptions`.
-    None when the schema had moved: nothing was written, and the operations have to be made again
-    for the table as it is now.  None, too, where the rows that meet a condition have to be changed one by one:
-    then execute the statement.  Call it in true autocommit only.
-    """
-    capture = replication.capture
-    if replication.nested.active:
-        replication.nested.settle()
-        replication.transaction.start_writing()
-        version = replication.schema_version()
-    else:
-        # Known without a look at the database: where it has moved on, the applier says so.
-        pinned = capture.schema_version
-        if pinned is None:
-            return None
-        version = pinned
-    outcome = propose_body(replication, WriteSet(version, operations))
-    verdict = outcome.verdict
-    if verdict.kind is VerdictKind.CONFLICT and verdict.message == "schema":
-        capture.schema_version = None
-        return None
-    if verdict.kind is VerdictKind.CONFLICT and isinstance(operations[0], ChangeWhere):
-        return None
-    raise_verdict(outcome)
-    return verdict
-
-
-def propose_body(replication: Replication, body: Body) -> Outcome:
-    """Propose any command under a new id."""
-    return _send(replication, body, *_encode(replication, body))
-
-
-def _encode(replication: Replication, body: Body) -> tuple[bytes, bytes]:
-    """Proposal id and command."""
-    client = replication.client
-    timeout_s = get_settings().commit_timeout_s
-    proposal_id = proposal_ids.next()
+def propose_body(
+    replication: Replication, body: Body, proposal_id: bytes = b"", *, may_send_back: bool = False
+) -> Outcome:
+    """Propose any command, by default under a new id."""
+    proposal_id = proposal_id or proposal_ids.next()
+    command = encode(replication, body, proposal_id)
+    asked_at, timeout_s = time.monotonic(), get_settings().commit_timeout_s
+    with proposing(proposal_id):
+        if replication.nested.active:
+            outcome = replication.nested.propose(command)
+        else:
+            outcome = replication.client.propose(
+                proposal_id, command, timeout_s=timeout_s, may_send_back=may_send_back
+            )
+        if outcome.verdict.kind is VerdictKind.APPLIED:
+            note_commit()
     if isinstance(body, WriteSet):
-        # By this id the leader knows whose turn it is, and whose claims end.
-        proposal_id = replication.turn or replication.claims.proposal_id or proposal_id
-        if replication.fence:
-            body = replace(body, fence=replication.fence)
-    expires_at_ms = client.cluster_time_ms() + int(timeout_s * 2000)
+        replication.freshness.wrote(outcome.log_index, asked_at)
+        replication.commits += outcome.verdict.kind is VerdictKind.APPLIED
+    return outcome
+
+
+def encode(replication: Replication, body: Body, proposal_id: bytes) -> bytes:
+    """The command as the log has it; raises `TransactionTooLarge`."""
+    client = replication.client
+    if isinstance(body, WriteSet) and replication.fence:
+        body = replace(body, fence=replication.fence)
+    expires_at_ms = client.cluster_time_ms() + int(get_settings().commit_timeout_s * 2000)
     command = encode_command(Command(proposal_id, expires_at_ms, body), level=client.level())
     if len(command) > client.transaction_bytes_max:
         raise TransactionTooLarge(
@@ -164,26 +117,7 @@ def _encode(replication: Replication, body: Body) -> tuple[bytes, bytes]:
             f"RAFTDJANGO['TRANSACTION_BYTES_MAX'] is {client.transaction_bytes_max:,}. "
             "Nothing was written. Split it into several."
         )
-    return proposal_id, command
-
-
-def _send(replication: Replication, body: Body, proposal_id: bytes, command: bytes) -> Outcome:
-    # The proposal ends turn and claims; what fails before here leaves that to those that took them.
-    if proposal_id == replication.turn:
-        replication.turn = None
-        replication.transaction.write_lock.turn_s = 0.0
-    elif proposal_id == replication.claims.proposal_id:
-        replication.claims.use()
-    asked_at = time.monotonic()
-    with proposing(proposal_id):
-        outcome = replication.send(proposal_id, command, timeout_s=get_settings().commit_timeout_s)
-        if outcome.verdict.kind is VerdictKind.APPLIED:
-            note_commit()
-    if isinstance(body, WriteSet):
-        # Of other commands the node may have told before they were applied here.
-        replication.freshness.wrote(outcome.log_index, asked_at)
-        replication.commits += outcome.verdict.kind is VerdictKind.APPLIED
-    return outcome
+    return command
 
 
 def raise_verdict(outcome: Outcome, *, nothing_between: bool = False) -> None:
@@ -225,21 +159,11 @@ def _drivers_error(message: str) -> sqlite3.IntegrityError:
 
 
 def _conflict_message(verdict: Verdict) -> str:
-    if verdict.message == "read":
-        return (
-            f"What this serializable transaction had read in {row_name(verdict.table, ()) or 'the database'} was "
-            "changed by another transaction that came first. Nothing was written; run it again."
-        )
-    if verdict.message == "keys":
-        return (
-            f"This transaction got no keys of {row_name(verdict.table, ())} from the cluster in time, and "
-            "another one has taken those that it chose. Nothing was written; run it again."
-        )
     if verdict.table:
         return (
             f"Another transaction changed {row_name(verdict.table, verdict.key)} first. "
             "Nothing was written; run it again."
         )
     if verdict.message == "schema":
-        return SCHEMA_CHANGED
-    return verdict.message or "Another transaction came first. Nothing was written; run it again."
+        return f"{SCHEMA_CHANGED} Nothing was written; run it again."
+    return CAME_FIRST if verdict.message in {"", "read"} else verdict.message

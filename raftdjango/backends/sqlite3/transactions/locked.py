@@ -12,7 +12,6 @@ the driver offers, and of why each is safe.
 from __future__ import annotations
 
 import sqlite3
-import sys
 import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -58,8 +57,6 @@ class LockedConnection(sqlite3.Connection):
         self._plain = 0
         self._row_factory: Any = None
         self._text_factory: Any = str
-        self.settle: Callable[[], None] | None = None
-        """Between statements of a block of which writes wait: executes them."""
         kwargs.pop("autocommit", None)  # With it, rollback() might be none, or begin anew.
         super().__init__(*args, **kwargs)
 
@@ -116,19 +113,8 @@ class LockedConnection(sqlite3.Connection):
             made.row_factory = None if self._plain else self._row_factory
             return made
 
-    def look(self) -> None:
-        """The application is about to look past Django's cursors: have it see what its block wrote.
-
-        Not so the product's own code, which does so in the middle of things.
-        """
-        if self.settle is not None:
-            caller = sys._getframe(2).f_globals.get("__name__", "")
-            if caller.partition(".")[0] != "raftdjango":
-                self.settle()
-
     def execute(self, *args: Any) -> Any:
         """Execute on a cursor that fetches what the database holds."""
-        self.look()
         with self.lock:
             return super().cursor(LockedCursor).execute(*args)
 
@@ -143,7 +129,6 @@ class LockedConnection(sqlite3.Connection):
 
     def executemany(self, *args: Any) -> Any:
         """As `execute()`."""
-        self.look()
         with self.lock:
             return super().cursor(LockedCursor).executemany(*args)
 
@@ -255,9 +240,7 @@ class LockedConnection(sqlite3.Connection):
         super().set_authorizer(guard)
 
     def refuse_changes(self, sql: Any) -> None:
-        """Of rows, by the driver's own cursors: the backend would not know which keys they were given,
-        nor that the block did more than Django's own statements.
-        """
+        """Of rows, by the driver's own cursors: a replay would lack them."""
         guard = self._guard
         if guard is None or guard.expects_changes or not isinstance(sql, str):
             return
@@ -290,7 +273,6 @@ class LockedConnection(sqlite3.Connection):
                 f'blobopen() would write "{table}" on this machine alone. '
                 "Use UPDATE, or readonly=True to read"
             )
-        self.look()
         with self.lock:
             return super().blobopen(table, column, row, readonly=True, name=name)
 
@@ -351,14 +333,12 @@ class LockedCursor(sqlite3.Cursor):
 
     def execute(self, *args: Any, **kwargs: Any) -> Self:
         """As the driver's."""
-        self.connection.look()
         with self.connection.lock:
             self.connection.refuse_changes(args[0] if args else None)
             return super().execute(*args, **kwargs)
 
     def executemany(self, *args: Any, **kwargs: Any) -> Self:
         """As the driver's."""
-        self.connection.look()
         with self.connection.lock:
             self.connection.refuse_changes(args[0] if args else None)
             return super().executemany(*args, **kwargs)

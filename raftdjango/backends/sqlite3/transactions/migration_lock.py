@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.sqlite3.statements.writes import await_level
 from raftdjango.backends.sqlite3.transactions import commit
 from raftdjango.conf import get_settings
-from raftdjango.exceptions import MigrationLockLost, ReplicationError
+from raftdjango.exceptions import CommitUncertain, MigrationLockLost, ReplicationError
 from raftdjango.writeset import LEVEL, MigrationLock
 
 if TYPE_CHECKING:
@@ -28,11 +29,6 @@ LEASE_MS = 30 * 1000
 """Held so long if its holder dies."""
 RENEW_S = 10.0
 POLL_S = 0.5
-YIELD_MS = 60_000
-"""How long a migration at least lets the applier wait.  Its node falls behind and counts as not ready
-meanwhile; the others go on, and what is rebuilt for longer than this would hold up each of them as long."""
-LEVEL_S = 3.0
-"""How long all nodes need at most to say what they know."""
 SECRET_BYTES = 16
 
 
@@ -82,7 +78,7 @@ def migration_lock(
     """
     lock = HeldLock(replication)
     told = ""
-    while not lock.take():
+    while not _take(lock):
         holder = present_holder(replication)
         while True:
             if holder not in {told, ""}:
@@ -93,9 +89,9 @@ def migration_lock(
                 break
     try:
         replication.refresh()
-        _await_level(replication)
+        await_level(replication, LEVEL)
         replication.fence = lock.holder
-        with _unhurried(replication), _kept(lock):
+        with _kept(lock):
             yield lock
     finally:
         replication.fence = b""
@@ -109,12 +105,11 @@ def migration_lock(
             )
 
 
-def _await_level(replication: Replication) -> None:
-    """Migrations may need what all nodes of a cluster know; it turns out soon after the cluster has formed."""
-    deadline = time.monotonic() + LEVEL_S
-    while replication.client.level() < LEVEL and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-        replication.refresh()
+def _take(lock: HeldLock) -> bool:
+    try:
+        return lock.take()
+    except CommitUncertain:
+        return False  # A migration on this machine keeps the applier waiting.  To take it twice is harmless.
 
 
 def present_holder(replication: Replication) -> str:
@@ -149,6 +144,8 @@ def _kept(lock: HeldLock) -> Iterator[None]:
                 except MigrationLockLost as error:
                     lock.lost = True
                     logger.error("%s", error)
+                except CommitUncertain:
+                    pass  # This machine applies the renewal once the migration is over.
                 except ReplicationError as error:
                     logger.warning("The migration lock could not be renewed: %s", error)
         finally:
@@ -161,19 +158,3 @@ def _kept(lock: HeldLock) -> Iterator[None]:
     finally:
         ended.set()
         keeper.join()
-
-
-@contextmanager
-def _unhurried(replication: Replication) -> Iterator[None]:
-    """Give this process' blocks longer than others before they lose the write lock to the applier."""
-    replication.wrapper.ensure_connection()
-    right_of_way = replication.transaction.write_lock.find_right_of_way()
-    if right_of_way is None:
-        yield
-        return
-    before = right_of_way.lock_yield_ms
-    right_of_way.lock_yield_ms = max(YIELD_MS, before or get_settings().lock_yield_ms)
-    try:
-        yield
-    finally:
-        right_of_way.lock_yield_ms = before

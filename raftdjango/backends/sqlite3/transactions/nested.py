@@ -17,15 +17,16 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango import writeset
 from raftdjango.backends.sqlite3.statements.classify import Kind
-from raftdjango.backends.sqlite3.statements.execution import ATTEMPTS_MAX
+from raftdjango.backends.sqlite3.statements.writes import capture
 from raftdjango.backends.sqlite3.transactions import commit
-from raftdjango.backends.sqlite3.transactions.block import State
+from raftdjango.backends.sqlite3.transactions.local import State
 from raftdjango.consistency.recording import note_commit
 from raftdjango.exceptions import CommitUncertain, TransactionConflict
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.backends.sqlite3.transactions.script import Statement
+    from raftdjango.client import Outcome
 
 SAVEPOINT = "raftdjango_nested"
 
@@ -89,15 +90,22 @@ class Nested:
             and self.outermost() is None
         )
 
-    def before_write(self) -> None:
-        """A block without a savepoint gets one before its first write, to be undone to."""
+    def takes_write(self, statement: Statement) -> bool:
+        """Run a write whose rows stay, and return True; or make ready to capture it."""
+        if statement.is_of_rows and self.keeps_rows:
+            self._keep(statement)
+            return True
+        self.replication.transaction.start_writing()
         self.replication.capture.forget_statements()
-        if not self.active or self.outermost() is not None:
-            return
-        transaction = self.replication.transaction
-        transaction.connection.execute(f"SAVEPOINT {SAVEPOINT}")
-        transaction.savepoint(SAVEPOINT)
-        self._owner = self.replication.wrapper.atomic_blocks[self._own_blocks()]
+        if self.outermost() is None:  # A block without a savepoint gets one, to be undone to.
+            self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
+            self._owner = self.replication.wrapper.atomic_blocks[self._own_blocks()]
+        return False
+
+    def _savepoint(self, kind: Kind, name: str) -> None:
+        if self.replication.capture.connection.in_transaction:  # Else SQLite has undone everything.
+            self.replication.capture.connection.execute(f'{kind.value} "{name}"')
+            self.replication.transaction.note_savepoint(kind, name)
 
     def settle(self, kind: Kind | None = None) -> None:
         """Commit what a block without a savepoint wrote, once that block is over.
@@ -113,30 +121,28 @@ class Nested:
             self.commit(SAVEPOINT, None)
         except BaseException:
             # No caller rolls back.
-            self._roll_back_to(SAVEPOINT)
-            self.replication.transaction.connection.execute(f"RELEASE {SAVEPOINT}")
-            self.replication.transaction.released(SAVEPOINT)
+            self._savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
+            self._savepoint(Kind.RELEASE, SAVEPOINT)
             raise
 
-    def keep(self, statement: Statement) -> None:
-        """Run a write whose rows stay."""
-        transaction = self.replication.transaction
-        transaction.start_writing()
-        transaction.capture.let_fire(statement.sql)
-        with transaction.guard.uncaptured():
-            transaction.run(statement.run)
-        if transaction.capture.installed:
+    def _keep(self, statement: Statement) -> None:
+        self.replication.transaction.start_writing()
+        local = self.replication.transaction.local
+        local.capture.let_fire(statement.sql)
+        with local.guard.uncaptured():
+            local.run(statement.run)
+        if local.capture.installed:
             # At once: a commit that fails would undo it.
-            transaction.capture.clear()
+            local.capture.clear()
         self._kept_rows = True
 
     def autocommit(self, statement: Statement) -> None:
         """Run a statement as a transaction of its own; again, as in production, when it has lost."""
         if self.keeps_rows and statement.is_of_rows:
-            self.keep(statement)
+            self._keep(statement)
             self._note_kept()
             return
-        for _ in range(ATTEMPTS_MAX - 1):
+        for _ in range(commit.ATTEMPTS_MAX - 1):
             try:
                 failure = self._autocommit_once(statement)
                 break
@@ -148,31 +154,31 @@ class Nested:
             raise failure
 
     def _autocommit_once(self, statement: Statement) -> IntegrityError | None:
-        transaction = self.replication.transaction
+        transaction, failure = self.replication.transaction, None
         transaction.start_writing()
-        transaction.capture.forget_statements()
-        transaction.connection.execute(f"SAVEPOINT {SAVEPOINT}")
-        transaction.savepoint(SAVEPOINT)
+        self.replication.capture.forget_statements()
+        self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
         try:
-            failure = self.replication.statements.capture_or_fail(statement)
+            try:
+                capture(transaction.local, statement)
+            except IntegrityError as error:
+                failure = error  # `OR FAIL` and `executemany()` keep the rows before it.
             self._apply(SAVEPOINT)
         except BaseException:
-            self._roll_back_to(SAVEPOINT)
+            self._savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
             raise
         finally:
-            transaction.connection.execute(f"RELEASE {SAVEPOINT}")
-            transaction.released(SAVEPOINT)
+            self._savepoint(Kind.RELEASE, SAVEPOINT)
         return failure
 
     def commit(self, name: str, statement: Statement | None) -> None:
         """The outermost commit; on failure the savepoint stays open for the caller to roll back."""
-        transaction = self.replication.transaction
         self._apply(name)
         if statement is None:
-            transaction.connection.execute(f'RELEASE "{name}"')
+            self._savepoint(Kind.RELEASE, name)
         else:
-            transaction.run(statement.run)
-        transaction.released(name)
+            self.replication.transaction.local.run(statement.run)
+            self.replication.transaction.note_savepoint(Kind.RELEASE, name)
 
     def _note_kept(self) -> None:
         """A transaction whose rows stay is over."""
@@ -180,43 +186,50 @@ class Nested:
         self._kept_rows = False
         if self.keeps_rows:
             note_commit()
-            replication.freshness.wrote(replication.transaction.block.applied_index, monotonic())
+            replication.freshness.wrote(replication.transaction.block.snapshot.index, monotonic())
             replication.commits += 1
             return
         # A fault was injected since it began: the next commit is to meet it.
-        nothing = commit.Unit(writeset.WriteSet(replication.schema_version(), ()), 0)
-        if (beaten := commit.propose(replication, nothing)) is not None:
+        version = replication.transaction.local.snapshot().schema_version
+        if (beaten := commit.propose(replication, writeset.WriteSet(version, ()))) is not None:
             raise beaten
 
     def _apply(self, name: str) -> None:
+        replication, transaction = self.replication, self.replication.transaction
         if self._kept_rows:
             self._note_kept()
             return
-        block = self.replication.transaction.block
-        writing = self.replication.transaction.state is State.WRITING
-        if not writing or not (block.keys_chosen or self.replication.capture.length()):
-            block.protected.clear()
+        if transaction.local.state is not State.WRITING or not replication.capture.length():
             return  # Nothing has been written.
         # As of the test's transaction, in which earlier entries were applied already.
-        self.replication.transaction.note_view()
-        unit = commit.collect(self.replication)
-        block.protected.clear()  # It goes on to be the block of what comes next.
-        self._roll_back_to(name)
-        if unit is not None:
-            if any(
-                isinstance(operation, writeset.Statement) for operation in unit.write_set.operations
-            ):
-                self.replication.capture.drop_triggers()
-            try:
-                if (beaten := commit.propose(self.replication, unit)) is not None:
-                    raise beaten
-            except CommitUncertain:
-                # Injected.  What was made stays, also if Django rolls back to this savepoint now.
-                self.replication.transaction.connection.execute(f'RELEASE "{name}"')
-                self.replication.transaction.connection.execute(f'SAVEPOINT "{name}"')
-                raise
+        transaction.block.snapshot = transaction.local.snapshot()
+        write_set = commit.collect(replication, replication.capture.read_journal())
+        self._savepoint(Kind.ROLLBACK_TO, name)
+        if write_set is None:
+            return
+        if writeset.Statement in map(type, write_set.operations):
+            replication.capture.drop_triggers()
+        try:
+            if (beaten := commit.propose(replication, write_set)) is not None:
+                raise beaten
+        except CommitUncertain:
+            # Injected.  What was made stays, also if Django rolls back to this savepoint now.
+            self._savepoint(Kind.RELEASE, name)
+            self._savepoint(Kind.SAVEPOINT, name)
+            raise
 
-    def _roll_back_to(self, name: str) -> None:
-        transaction = self.replication.transaction
-        transaction.connection.execute(f'ROLLBACK TO "{name}"')
-        transaction.rolled_back_to(name)
+    def propose(self, command: bytes) -> Outcome:
+        """Have a command applied on this very connection."""
+        replication = self.replication
+        client: Any = replication.client
+        replication.transaction.start_writing()
+        connection = replication.capture.connection
+        try:
+            replication.capture.let_rest()
+            with replication.capture.guard.unlocked(), connection.plain():
+                outcome: Outcome = client.propose_nested(connection, command)
+                return outcome
+        finally:
+            # The triggers do not tell the applier from the application.
+            replication.capture.clear()
+            replication.capture.schema_changed()

@@ -4,22 +4,25 @@ Each piece is an entry that stages rows on every node (`applier/staging.py`).  T
 pieces, and SQLite copies their rows into the table: all or none, as ever.  Afterwards the worker has the
 pieces deleted.
 
-Only a transaction that does nothing but insert travels so.  Another one could lose a row to a faster
-transaction meanwhile.
+Only a transaction that has read nothing and only inserts travels so, since only constraints decide whether it
+still holds.  It reserves its keys and gives the write lock back before it sends the first piece.
 """
 
 from __future__ import annotations
 
 import secrets
 from contextlib import suppress
-from dataclasses import replace
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.db import DatabaseError
 
-from raftdjango.client import proposal_ids
+from raftdjango.backends.sqlite3.capture.journal import operations
+from raftdjango.backends.sqlite3.statements.classify import Kind
+from raftdjango.backends.sqlite3.statements.unexecuted import read_insert, size_of
+from raftdjango.backends.sqlite3.transactions.commit import encode, propose
+from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.writeset import (
@@ -29,6 +32,7 @@ from raftdjango.writeset import (
     Stage,
     Unstage,
     VerdictKind,
+    WriteSet,
     encode_command,
     pack_row,
 )
@@ -37,9 +41,11 @@ from raftdjango.writeset.parts import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAG
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.backends.sqlite3.transactions.transaction import Block
     from raftdjango.client import NodeClient
-    from raftdjango.writeset import Operation, Row, Verdict, WriteSet
+    from raftdjango.writeset import Operation, Row, Verdict
 
 PIECE_BYTES, PIECE_ROWS = 2 * 1024 * 1024, 10_000
 """A piece ends with the row that reaches one of these."""
@@ -51,23 +57,54 @@ UNSTAGE_S = 5.0
 """How long a worker waits for them to be deleted.  The applier prunes what is left."""
 
 
-def is_large(rows: int, size: int) -> bool:
-    """Whether so many rows, of `size` bytes together, may make enough pieces."""
-    return rows >= PIECES_MIN and max(rows / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
-
-
-def split(replication: Replication, write_set: WriteSet, size: int) -> tuple[list[Stage], WriteSet]:
-    """The pieces of a write-set of `size` bytes, if it is worth any, and the rest of it."""
-    operations = write_set.operations
+def fits(replication: Replication, block: Block, journal: Journal) -> bool:
+    """Whether the transaction is large, has read nothing, and only inserts."""
+    rows = len(journal.entries)
     if (
-        not is_large(len(operations), size)
-        or size > STAGED_BYTES_MAX
-        or not _may_stage(replication)
-    ):
-        return [], write_set
-    inserts = [each for each in operations if isinstance(each, Insert)]
-    if len(inserts) < len(operations) or write_set.reads is not None:
-        return [], write_set
+        rows < PIECES_MIN or block.was_in_pieces or replication.fence
+    ):  # A migration's lock may run out.
+        return False
+    statements = [block.alone] if block.alone else block.script.steps
+    inserts = [each for each in statements if each.kind not in {Kind.SAVEPOINT, Kind.RELEASE}]
+    size = 0
+    for each in inserts:
+        insert = read_insert(each.sql) if type(each.params) is tuple else None
+        spec = None if insert is None else replication.spec(insert.table)
+        if insert is None or spec is None or spec.resolves_conflicts:
+            return False
+        if spec.name.lower() in replication.capture.project.tables:
+            return False
+        rows, size = rows - insert.rows, size + size_of(each.params)
+    return (
+        not rows  # An INSERT that has failed has told of the rows in its way.
+        and max(len(journal.entries) / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
+        and size < STAGED_BYTES_MAX
+        and replication.capture.minds_foreign_keys()
+        and replication.client.level() >= STAGED_LEVEL
+    )
+
+
+def commit(replication: Replication, block: Block, journal: Journal) -> TransactionConflict | None:
+    """Send the pieces, then the write-set; return the conflict if the transaction has to be replayed."""
+    block.was_in_pieces = True
+    inserts = [each for each in operations(journal) if isinstance(each, Insert)]
+    encode(
+        replication, WriteSet(0, tuple(inserts)), proposal_ids.next()
+    )  # The limit is that of all rows.
+    pieces, rest = _split(inserts)
+    try:
+        stage(replication.client, pieces)
+        while True:
+            try:
+                return propose(replication, WriteSet(block.snapshot.schema_version, rest))
+            except LockedOut:
+                replication.transaction.lock.take(block.mode)
+    finally:
+        unstage(replication.client, pieces)
+
+
+def _split(inserts: Sequence[Insert]) -> tuple[list[Stage], tuple[Operation, ...]]:
+    """The pieces, and the operations of the write-set that names them."""
     pieces: list[Stage] = []
     rest: list[Operation] = []
     first = secrets.randbits(62)
@@ -81,7 +118,7 @@ def split(replication: Replication, write_set: WriteSet, size: int) -> tuple[lis
             # One statement for all: each would journal the pages of the table's indexes anew.
             rest.append(InsertStaged(table, first, len(run)))
             first += len(run)
-    return pieces, replace(write_set, operations=tuple(rest))
+    return pieces, tuple(rest)
 
 
 def _cut(rows: tuple[Row, ...], first: int) -> Iterator[Stage]:
@@ -91,14 +128,6 @@ def _cut(rows: tuple[Row, ...], first: int) -> Iterator[Stage]:
         if size >= PIECE_BYTES or end - start == PIECE_ROWS or end == len(rows):
             yield Stage(first + start, rows[start:end])
             start, size = end, 0
-
-
-def _may_stage(replication: Replication) -> bool:
-    # The leader may hold pieces back behind the block's own claims, and a migration lock may run out.
-    has_locks = replication.turn or replication.claims.proposal_id or replication.fence
-    return (
-        not (has_locks or replication.nested.active) and replication.client.level() >= STAGED_LEVEL
-    )
 
 
 def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:

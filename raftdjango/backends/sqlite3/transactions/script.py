@@ -11,12 +11,13 @@ from raftdjango.backends.sqlite3.statements.classify import Kind, classify
 from raftdjango.writeset.immutable import immutable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 
 STEPS_MAX = 200_000
 """Statements that are remembered; their parameters are what the journal holds as well."""
+WRAPPERS_STEPS_MAX = 16
 KEPT_BYTES_MAX = 1_000
 """Of the rows of one result."""
 
@@ -145,34 +146,53 @@ class Step:
     as_statement: bool
     answer: Answer
 
+    @classmethod
+    def of(cls, statement: Statement, answer: Answer) -> Step:
+        """The step of a statement that has come to this answer."""
+        return cls(statement.sql, statement.params, statement.many, statement.as_statement, answer)
+
     @property
     def kind(self) -> Kind:
         """How it has to be executed."""
         return classify(self.sql)
 
 
-@dataclass(frozen=True, slots=True)
-class Protection:
-    """Rows that a block has read for update."""
-
-    table: str
-    keys: tuple[tuple[Any, ...], ...]
-    digests: tuple[bytes, ...]
-    """Of the rows as the block has seen them."""
-
-
 @dataclass(slots=True)
 class Script:
-    """The steps of one block, bounded in number."""
+    """The steps of one transaction, bounded in number."""
 
-    steps: list[Step | Protection] = field(default_factory=list)
-    complete: bool = True
-    """False once there were too many: then the block cannot be run again."""
+    steps: list[Step] = field(default_factory=list)
+    count: int = 0
+    """How many there were.  Beyond `STEPS_MAX` none are kept, and the transaction cannot be replayed."""
 
-    def add(self, step: Step | Protection) -> None:
-        """One more was done."""
-        if len(self.steps) >= STEPS_MAX:
-            self.complete = False
-            self.steps.clear()
-        if self.complete:
+    @property
+    def complete(self) -> bool:
+        """Whether all steps are kept."""
+        return self.count == len(self.steps)
+
+    def add(self, step: Step) -> None:
+        """Note that one more was done."""
+        if self.complete and self.count < STEPS_MAX:
             self.steps.append(step)
+        else:
+            self.steps.clear()
+        self.count += 1
+
+    def forget(self, answer: Answer) -> None:
+        """Take a query back: its code will not be told this answer."""
+        for place in self._latest():
+            if self.steps[place].answer is answer:
+                del self.steps[place]
+                self.count -= 1
+                return
+
+    def rewrite(self, old_sql: str, rewrite: Callable[[Step], Step]) -> None:
+        """Have a replay execute something else in place of the last statement with this text."""
+        for place in self._latest():
+            if self.steps[place].sql == old_sql:
+                self.steps[place] = rewrite(self.steps[place])
+                return
+
+    def _latest(self) -> range:
+        """Whatever wraps Django's cursors may have executed a few statements of its own since."""
+        return range(len(self.steps))[::-1][:WRAPPERS_STEPS_MAX]

@@ -1,193 +1,177 @@
-"""Taking the local database's write lock, behind the applier, and giving it back when it waits."""
+"""A connection asks its raftnode for the cluster's write lock and for row locks, and gives them back."""
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol
+import os
+import sys
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.sqlite3.transactions import watchdog
+from raftdjango.backends.sqlite3.transactions.modes import IMMEDIATE, LIMIT_S
+from raftdjango.client import proposal_ids
+from raftdjango.client.channel_pb2 import TakeTurn, TurnState
 from raftdjango.conf import get_settings
-from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.writeset import Wanted
+from raftdjango.writeset.claims import encode_claims
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Iterable
 
-    from raftdjango.backends.sqlite3.capture.triggers import Capture
-    from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
-    from raftdjango.right_of_way.contended import Contended
-    from raftdjango.right_of_way.keeping import Keeping
+    from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.backends.sqlite3.transactions.modes import Mode
+    from raftdjango.writeset import Claim
 
-TAKE_LOCK_SQL = "DELETE FROM main.raftdjango_state WHERE 0 /* takes the write lock */"
-NOT_SET_UP = (
-    "This database has not been set up for replication yet. Its node does that: "
-    "start it with manage.py raftnode."
-)
+WAIT_S = LIMIT_S + 5
+"""How long a transaction waits in the queue, unless `OPTIONS["timeout"]` is longer."""
+GRACE_S = 1.0
+"""Nodes take the lock away so much later than the worker should have yielded by itself."""
+PATIENCE_S_MIN = 0.75
+"""Three of the leader's answers fit into this time, however short the election timeout is."""
 
-
-class LockOrder(Protocol):
-    """The order at the lock: `raftdjango.right_of_way`'s file, or what stands for it in tests."""
-
-    keeping: Keeping
-    contended: Contended
-    lock_yield_ms: int | None
-
-    @property
-    def is_free(self) -> bool:
-        """Whether no process is to be let in first."""
-
-    def acquire(self, begin: Callable[[], bool], timeout_s: float, *, first: bool = False) -> bool:
-        """Call `begin` once this worker is first in line, until it has the lock."""
-
-    def watch(self, interrupt: Callable[[], None], *, reserved_ms: int = 0) -> object:
-        """The lock is held: have `interrupt` called when others have waited long enough."""
-
-    def unwatch(self, watch: Any) -> object:
-        """The lock is about to be given back."""
+_without_node: set[str] = set()
+"""The databases whose raftnode did not answer last time.  Transactions that only read do not wait for it again."""
 
 
-def busy_timeout_s(raw: LockedConnection) -> float:
-    """How long the connection waits for locks: `OPTIONS["timeout"]`, or the driver's own."""
-    return float(raw.execute("PRAGMA busy_timeout").fetchone()[0]) / 1000
+@dataclass(slots=True, eq=False)
+class Hold:
+    """One stretch of time for which a transaction has the write lock."""
+
+    token: bytes
+    since: float
+    idle_s: float
+    limit_s: float
+    is_over: bool = False
+    """Whether the transaction has to yield as soon as it can."""
+    is_lost: bool = False
+    """Whether the leader has taken the lock away already."""
+    has_progressed: bool = False
+    """Whether the transaction has finished a new statement since it got the lock."""
 
 
 class WriteLock:
-    """The write lock, as one connection asks for it."""
+    """The locks of one connection's transaction."""
 
-    def __init__(self, connection: LockedConnection, capture: Capture) -> None:
-        self.connection = connection
-        self.capture = capture
-        self.find_right_of_way: Callable[[], LockOrder | None] = lambda: None
-        self.right_of_way: LockOrder | None = None
-        """None before there is a node that could wait."""
-        self.timeout_s = 5.0
-        self.turn_s = 0.0
-        """How long all other nodes wait for this connection's transaction (an exclusive turn)."""
-        self._watch: Any = None
+    def __init__(self, replication: Replication, timeout_s: float) -> None:
+        self._replication = replication
+        self.timeout_s = timeout_s
+        """`OPTIONS["timeout"]`."""
+        self.token = b""
+        """Names the transaction to the leader, and is the id of its proposal; empty while it has asked for nothing."""
+        self.hold: Hold | None = None
+        self._rows: set[Claim] = set()
 
-    @property
-    def is_wanted(self) -> bool:
-        """Whether the applier or other workers are waiting for it."""
-        self._find()
-        return self.right_of_way is not None and not self.right_of_way.is_free
+    def take(self, mode: Mode, *, optional: bool = False) -> bool:
+        """Wait for the write lock, until this machine shows every earlier write.
 
-    @property
-    def contended(self) -> Contended | None:
-        """Queries that blocks of this machine have lost by."""
-        self._find()
-        return None if self.right_of_way is None else self.right_of_way.contended
-
-    def take_in_place(self) -> bool:
-        """Have the open transaction take it as it is; False where another one has to be begun."""
-        if self.is_wanted or not self.capture.is_ready:
-            return False
-        with self.capture.guard.unlocked():
-            try:
-                # SQLite never waits where it has a snapshot already, which was just looked at.
-                self.connection.execute(TAKE_LOCK_SQL)
-            except sqlite3.OperationalError as error:
-                if is_busy(error):
-                    return False
-                raise not_set_up(error) from error
-        return not self._is_kept  # else it is given back
-
-    def begin(self) -> None:
-        """BEGIN IMMEDIATE, standing back for the applier, with triggers that fit the schema."""
-        if self.capture.has_wanted or not self.capture.is_prepared:
-            self.capture.renew()
-        self._find()
-        self._acquire()
-        # Nearly always so; and only under the lock it stays so.
-        while not self.capture.is_current:
-            with self.capture.guard.unlocked():
-                self.connection.rollback()
-            self.capture.renew()
-            self._acquire()
-
-    def _find(self) -> None:
-        if self.right_of_way is None:
-            self.right_of_way = self.find_right_of_way()
-
-    def _acquire(self) -> None:
-        if self.right_of_way is None:
-            taken = self._try_begin()
-        else:
-            self.connection.execute("PRAGMA busy_timeout = 0")
-            try:
-                taken = self.right_of_way.acquire(
-                    self._try_begin, self.timeout_s, first=self.turn_s > 0
-                )
-            finally:
-                self.connection.execute(f"PRAGMA busy_timeout = {int(self.timeout_s * 1000)}")
-        if not taken:
-            raise TransactionConflict(
-                "This transaction did not get the local database's write lock within "
-                f"{self.timeout_s:g} s. Nothing was written; run it again."
-            )
-
-    def _try_begin(self) -> bool:
-        with self.capture.guard.unlocked():
-            try:
-                self.connection.execute("BEGIN IMMEDIATE")
-            except sqlite3.OperationalError as error:
-                if is_busy(error):
-                    return False
-                raise
-            if self._is_kept:  # since after the look before
-                self.connection.rollback()
-                return False
-        return True
-
-    @property
-    def _is_kept(self) -> bool:
-        return self.right_of_way is not None and bool(self.right_of_way.keeping)
-
-    def keep(self) -> AbstractContextManager[None]:
-        """The lock is about to be given back, to the applier alone."""
-        return nullcontext() if self.right_of_way is None else self.right_of_way.keeping.kept()
-
-    @property
-    def longest_s(self) -> float:
-        """Others wait for `COMMIT_TIMEOUT_S` at most, and are not to be refused."""
-        return 0.8 * get_settings().commit_timeout_s
-
-    def watch(self, give_way: Callable[[], None], *, needed_s: float = 0) -> None:
-        """The lock is held: have `give_way` called when the applier has waited long enough.
-
-        `needed_s`: so long the block is left alone at least.
+        Raises `ClusterUnavailable`.  But if the lock is `optional`, this returns False within an election timeout
+        where no leader or raftnode answers.
         """
-        if self.right_of_way is not None:
-            # In a turn little but leases is due, so the applier can wait for its end.
-            reserved_ms = int(1000 * max(self.turn_s, min(needed_s, self.longest_s)))
-            self._watch = self.right_of_way.watch(give_way, reserved_ms=reserved_ms)
-
-    def unwatch(self) -> None:
-        """The lock is about to be given back; must not be called under the connection's lock."""
-        watch, self._watch = self._watch, None
-        if watch is not None and self.right_of_way is not None:
-            self.right_of_way.unwatch(watch)
-
-
-def is_busy(error: sqlite3.OperationalError) -> bool:
-    """Whether another connection's lock is the reason, or a snapshot that is no longer the newest."""
-    return (error.sqlite_errorcode & 0xFF) in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
-
-
-def not_set_up(error: sqlite3.OperationalError) -> Exception:
-    """The error, in people's words if it means that no node has been here yet."""
-    if "raftdjango_state" in str(error):
-        return ClusterUnavailable(NOT_SET_UP)
-    return error
-
-
-def holds_up_others(alias: str) -> bool:
-    """Whether this thread has a block open in another database that others may be waiting for."""
-    for other in connections.all(initialized_only=True):
-        if other.alias == alias or not other.in_atomic_block:
-            continue
-        replication = getattr(other, "replication", None)
-        # What locks another database gives, and whether it has, only that one knows.
-        if replication is None or replication.holds_write_lock():
+        settings, alias = get_settings(), self._replication.wrapper.alias
+        idle_s = mode.idle_s
+        if idle_s is None:
+            idle_s = self.timeout_s if mode.name == IMMEDIATE else settings.lock_yield_ms / 1000
+        patience_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
+        self._drop_hold()
+        self.token = self.token or proposal_ids.next()
+        take = TakeTurn(
+            proposal_id=self.token,
+            longest_ms=_milliseconds(mode.limit_s + 2 * GRACE_S),
+            silence_ms=_milliseconds(min(idle_s, LIMIT_S) + GRACE_S),
+            patience_ms=_milliseconds(max(patience_s, PATIENCE_S_MIN)),
+            optional=optional,
+            holder=f"process {os.getpid()} ({os.path.basename(sys.argv[0]) or 'python'})",  # noqa: PTH119
+        )
+        try:
+            state = self._wait(take, 0 if optional and alias in _without_node else patience_s)
+        except ClusterUnavailable:
+            _without_node.add(alias)
+            if optional:
+                return False
+            raise
+        _without_node.discard(alias)
+        if state.begun:
+            self.hold = Hold(self.token, time.monotonic(), idle_s, mode.limit_s)
+            watchdog.watch(self.hold, self._replication)
             return True
-    return False
+        self.give_back()
+        if optional and not state.waiting:
+            return False
+        why = state.why or "the leader has not granted the write lock"
+        raise ClusterUnavailable(f"Nothing was written: {why}.")
+
+    def _wait(self, take: TakeTurn, timeout_s: float) -> TurnState:
+        """Stand in the queue.  A thread waits for its databases in the order of `DATABASES`, so no two deadlock."""
+        later = self._later_holders()
+        take.wanted = (Wanted.NOWAIT if later else Wanted.WAIT).value
+        deadline = time.monotonic() + max(WAIT_S, self.timeout_s)
+        while True:
+            state = self._replication.client.lock(take, timeout_s=timeout_s)
+            if later and not state.begun:
+                while later:
+                    later.pop().transaction.give_way()
+                take.wanted = Wanted.WAIT.value
+            elif not state.waiting or time.monotonic() >= deadline:
+                return state
+
+    def _later_holders(self) -> list[Replication]:
+        """This thread's connections that have the write lock of a database further down in `DATABASES`."""
+        aliases, alias = list(connections.settings), self._replication.wrapper.alias
+        if alias not in aliases[:-1]:
+            return []
+        later = aliases[aliases.index(alias) + 1 :]
+        found = [getattr(connections[each], "replication", None) for each in later]
+        return [each for each in found if each is not None and each.has_write_lock]
+
+    def take_rows(
+        self, rows: Iterable[Claim], wanted: Wanted, *, at_once: bool
+    ) -> tuple[int, list[Claim]]:
+        """Lock rows; return the entry that may have written them last, and those that others have.
+
+        Unless `at_once`, this waits until this machine shows that entry.  After a deadlock, or without a leader,
+        the transaction goes on as if it had the rows: its replay would notice a change.
+        """
+        new = [row for row in dict.fromkeys(rows) if row not in self._rows]
+        if not new:
+            return 0, []
+        self.token = self.token or proposal_ids.next()
+        take = TakeTurn(
+            proposal_id=self.token, rows=encode_claims(new), wanted=wanted.value, at_once=at_once
+        )
+        state = self._replication.client.lock(take, timeout_s=get_settings().commit_timeout_s)
+        taken = [new[position] for position in state.taken]
+        if state.begun or not taken:
+            self._rows.update(set(new).difference(taken))
+        return state.index, taken
+
+    def give_back(self) -> None:
+        """Give the write lock back; the transaction keeps its rows."""
+        self._drop_hold()
+        if self.token:
+            self._replication.client.unlock(self.token, keep_rows=True)
+
+    def end(self) -> None:
+        """Give all locks back."""
+        token = self.token
+        self.forget()
+        if token:
+            self._replication.client.unlock(token)
+
+    def forget(self) -> None:
+        """The locks have ended by themselves: with the proposal, or with the connection."""
+        self._drop_hold()
+        self.token = b""
+        self._rows.clear()
+
+    def _drop_hold(self) -> None:
+        hold, self.hold = self.hold, None
+        if hold is not None:
+            watchdog.unwatch(hold)
+
+
+def _milliseconds(seconds: float) -> int:
+    return int(min(1000 * seconds, 2**32 - 1))

@@ -1,0 +1,49 @@
+"""When a transaction takes the write lock, and how long it may keep it: `OPTIONS["transaction_mode"]`."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+IMMEDIATE, DEFERRED = "IMMEDIATE", "DEFERRED"
+NAMES = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
+LIMIT_S = 30.0
+"""How long a holder that keeps executing statements may keep others waiting."""
+
+
+class Mode(NamedTuple):
+    """The mode of one transaction."""
+
+    name: str | None = None
+    """IMMEDIATE, DEFERRED, or None where the project has set no mode."""
+    idle_s: float | None = None
+    """How long the holder may execute nothing while others wait; None leaves that to the settings."""
+    limit_s: float = LIMIT_S
+
+
+_chosen: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar(
+    "raftdjango_modes", default=()
+)
+
+
+@contextmanager
+def choose(mode: Mode, alias: str | None) -> Iterator[None]:
+    """Give the mode to the transactions that begin inside: those of one database, or with None of all."""
+    before = _chosen.get()
+    _chosen.set(((alias, mode), *before))
+    try:
+        yield
+    finally:
+        _chosen.set(before)
+
+
+def chosen(alias: str) -> Mode | None:
+    """The mode that the innermost `choose` has given to this database."""
+    for each, mode in _chosen.get():
+        if each in (None, alias):
+            return mode
+    return None

@@ -1,1 +1,0 @@
-"""The order in which processes get the local database's write lock."""

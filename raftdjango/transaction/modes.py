@@ -1,0 +1,28 @@
+"""`transaction_mode()`: chooses when the transactions inside it take the write lock."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from raftdjango.backends.sqlite3.transactions import modes
+
+if TYPE_CHECKING:
+    from contextlib import _GeneratorContextManager
+
+
+def transaction_mode(
+    mode: str, using: str | None = None, *, timeout: float | None = None
+) -> _GeneratorContextManager[None]:
+    """Give the transactions that begin inside this mode, and let them keep the write lock for longer than 30 s.
+
+    It is a context manager and a decorator.  `mode` is one of `OPTIONS["transaction_mode"]`.  Without `using` it
+    holds for all replicated databases.  `timeout` says for how many seconds the holder may execute nothing while
+    others wait; by default the mode decides.
+    """
+    name = modes.NAMES.get(str(mode).upper())
+    if name is None:
+        raise ValueError(f"The transaction mode is one of {', '.join(modes.NAMES)}, not {mode!r}.")
+    if timeout is not None and not timeout >= 0:
+        raise ValueError(f"The timeout is a number of seconds, not {timeout!r}.")
+    return modes.choose(modes.Mode(name, timeout, limit_s=math.inf), using)

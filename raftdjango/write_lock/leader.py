@@ -1,0 +1,347 @@
+"""The leader grants the write lock in order of request, and keeps other writes out of the holder's way.
+
+A transaction is named by a *token*, which is the id of the proposal that it will end in.  When the leader
+appends that proposal, all locks of the transaction end.  Writes that come without the lock are appended between
+two holders.  If one has waited for `HELD_S`, the leader sends it back, and its worker joins the queue instead.
+
+The leader keeps locks in memory only.  It ends those of a node that falls silent, and a new leader learns from
+the nodes what their workers have.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from raftdjango.node.limits import LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX, LOCKING_MAX
+from raftdjango.node.peers.peer_pb2 import Turn
+from raftdjango.node.writes.intake import NotAppended
+from raftdjango.write_lock.rows import Answer, RowLocks
+from raftdjango.writeset import MalformedCommand, Wanted, member_name
+from raftdjango.writeset.claims import decode_claims, is_write
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+LIMIT_S = 2.0
+"""How long a holder may keep others waiting if it names no limit, as workers of earlier releases do."""
+ROWS_LIMIT_S = 8.0
+"""How long row locks last, counted from the transaction's latest."""
+SILENCE_S = 1.0
+"""A node confirms its workers' locks several times a second.  After so long without that, they end."""
+GATHER_S = 0.25
+"""How long a new leader waits at most for the nodes to tell it what their workers have."""
+HELD_S = 0.5
+"""How long the leader keeps a write that came without the lock.  Its node sends it again after a second."""
+
+
+class LeaderView(Protocol):
+    """What the keeper of the locks needs from its group."""
+
+    @property
+    def last_index(self) -> int:
+        """The last entry in the log."""
+
+    def now(self) -> float:
+        """The monotonic clock, in seconds."""
+
+    def let_go(self, proposal_id: bytes) -> None:
+        """Try again to append a proposal that was held back."""
+
+    def send_back(self, proposal_id: bytes) -> None:
+        """Tell the node of a proposal that was held back that it is not appended."""
+
+
+@dataclass(slots=True, eq=False)
+class _Asker:
+    """A transaction that has locks or waits for some."""
+
+    node_id: str
+    heard_at: float
+    request: int | None = None
+    """The number of its latest request."""
+    answer: Turn | None = None
+    """The answer to that request; None while it waits."""
+    lock_request: int = 0
+    """The number of its latest request for the write lock."""
+    name: str = ""
+    limit_s: float = LIMIT_S
+    rows_at: float = 0.0
+    """When it was last granted rows."""
+
+
+class LockKeeper:
+    """The locks of one group, while this node leads it."""
+
+    def __init__(self, view: LeaderView, say: Callable[[str, Turn], None]) -> None:
+        """`say(node_id, message)` sends a message to a node, which may be this one."""
+        self._view = view
+        self._say = say
+        self.granted = 0
+        """How many requests this node has granted since its start."""
+        self.timed_out = 0
+        """How many locks it has ended because they lasted too long, or their node fell silent."""
+        self.begin_term(())
+
+    def begin_term(self, others: Iterable[str]) -> None:
+        """Forget all locks, and grant none until these nodes have said what their workers have."""
+        self.holder: bytes | None = None
+        self.rows = RowLocks()
+        self._askers: dict[bytes, _Asker] = {}
+        self._queue: dict[bytes, None] = {}
+        self._held: dict[bytes, float] = {}
+        """The proposals that are held back, and since when."""
+        self._granted_at = 0.0
+        self._granted_index = 0
+        self._last_write = self._view.last_index
+        self._unheard = set(others)
+        self._gather_until = self._view.now() + GATHER_S
+        self._early: list[tuple[str, Turn]] = []
+        """The requests that came while nodes were unheard."""
+        self._paused_until = 0.0
+        self._rows_without_lock_at = float("-inf")
+
+    def __len__(self) -> int:
+        return len(self._askers) + len(self._held) + len(self._unheard)
+
+    def status(self) -> dict[str, object]:
+        """The locks as `raftctl status --json` shows them."""
+        since = [a.rows_at for token, a in self._askers.items() if self.rows.has_any(token)]
+        since += [] if self.holder is None else [self._granted_at]
+        return {
+            "holder": None if self.holder is None else self._askers[self.holder].node_id,
+            "waiting": len(self._askers),
+            "held": len(self._held),
+            "granted": self.granted,
+            "timed_out": self.timed_out,
+            "rows": len(self.rows),
+            "longest_s": round(self._view.now() - min(since), 3) if since else 0.0,
+        }
+
+    # -- what nodes say ------------------------------------------------------------------------
+
+    def hear(self, sender: str, item: Turn) -> None:
+        """Take a node's message about one of its transactions."""
+        asker = self._askers.get(item.token)
+        if asker is not None:
+            asker.heard_at = self._view.now()
+        try:
+            if item.kind == Turn.TAKE:
+                self._take(sender, item, asker)
+            elif item.kind == Turn.KEEP:
+                self._keep(sender, item)
+            elif item.kind == Turn.READY:
+                self._say(sender, Turn(kind=Turn.WELCOME))
+                self._unheard.discard(sender)
+            elif item.kind == Turn.END:
+                self._end(item.token)
+            elif asker is not None:
+                self._follow_up(item, asker)
+            elif not self._unheard:
+                self._say(sender, Turn(token=item.token, kind=Turn.LOST))
+        except MalformedCommand:
+            self._say(sender, Turn(token=item.token, kind=Turn.REFUSED, request=item.request))
+        self._go_on()
+
+    def _follow_up(self, item: Turn, asker: _Asker) -> None:
+        if item.unlocked and item.unlocked >= asker.lock_request:
+            self._unlock(item.token)
+        if item.request == asker.request and item.kind == Turn.GIVE_UP:
+            self._queue.pop(item.token, None)
+            self.rows.give_up(item.token)
+        elif item.request == asker.request and item.request:
+            self._repeat_answer(item.token, asker)
+
+    def _take(self, sender: str, item: Turn, asker: _Asker | None) -> None:
+        token = item.token
+        if asker is not None and asker.request is not None and item.request <= asker.request:
+            self._repeat_answer(token, asker)
+            return
+        rows = decode_claims(item.rows) if item.rows else []
+        if (
+            (asker is None and len(self._askers) + len(self._early) >= LOCKING_MAX)
+            or len(rows) > LOCKED_ROWS_MAX
+            or len(rows) + len(self.rows) + self.rows.rows_asked > LOCKED_ROWS_TOTAL_MAX
+        ):
+            self._say(sender, Turn(token=token, kind=Turn.REFUSED, request=item.request))
+            return
+        if self._unheard:
+            self._early.append((sender, item))
+            return
+        asker = self._askers.setdefault(token, _Asker(sender, self._view.now()))
+        asker.request, asker.answer = item.request, None
+        wanted = Wanted(item.wanted) if item.wanted in (Turn.NOWAIT, Turn.SKIP) else Wanted.WAIT
+        if not item.rows:
+            self._describe(asker, item)
+            self._unlock(token)
+            if wanted is Wanted.NOWAIT and (self.holder is not None or self._queue):
+                self._answer(token, Turn.REFUSED)
+                return
+            self._queue[token] = None
+            self._go_on()
+        else:
+            if token != self.holder:
+                self._rows_without_lock_at = self._view.now()
+            self._queue.pop(token, None)
+            self.rows.give_up(token)
+            answer, taken = self.rows.ask(token, rows, wanted)
+            if answer is Answer.GRANTED:
+                self._grant_rows(token, taken)
+            elif answer is Answer.REFUSED:
+                self._answer(token, Turn.REFUSED, taken=taken)
+        if asker.answer is None:
+            self._repeat_answer(token, asker)
+
+    def _keep(self, sender: str, item: Turn) -> None:
+        """Let a transaction have what its node says that it has, unless another has it by now."""
+        token, now = item.token, self._view.now()
+        asker = self._askers.setdefault(token, _Asker(sender, now))
+        if item.rows:
+            taken = set(item.taken)
+            rows = decode_claims(item.rows)
+            self.rows.keep(token, [row for at, row in enumerate(rows) if at not in taken])
+            asker.rows_at = now
+            return
+        # The node of an earlier holder may not know yet that its proposal has ended the lock.
+        if self.holder is None or (self._unheard and item.index > self._granted_index):
+            self._describe(asker, item)
+            self.holder, self._granted_at, self._granted_index = token, now, item.index
+
+    def _describe(self, asker: _Asker, item: Turn) -> None:
+        asker.lock_request, asker.name = item.request, item.holder
+        asker.limit_s = item.longest_ms / 1000 or LIMIT_S
+
+    def _repeat_answer(self, token: bytes, asker: _Asker) -> None:
+        """Tell the node again what became of its latest request, or whom it waits for."""
+        item = asker.answer or Turn(token=token, kind=Turn.WAITING, request=asker.request)
+        if asker.answer is None and self.holder is not None:
+            holder = self._askers[self.holder]
+            item.holder = f"{holder.name or 'a worker'} on {member_name(holder.node_id)}"
+            item.held_ms = int(1000 * (self._view.now() - self._granted_at))
+        self._say(asker.node_id, item)
+
+    def _answer(self, token: bytes, kind: Turn.Kind, **fields: object) -> None:
+        asker = self._askers[token]
+        asker.answer = Turn(token=token, kind=kind, request=asker.request, **fields)  # type: ignore[arg-type]
+        self.granted += kind == Turn.GRANTED
+        self._say(asker.node_id, asker.answer)
+
+    # -- proposals -----------------------------------------------------------------------------
+
+    def admit(self, proposal_id: bytes, command: bytes) -> NotAppended | None:
+        """Say why a proposal must not be appended now; None if it may."""
+        if proposal_id == self.holder:
+            rows = self.rows.in_the_way(proposal_id, command)
+            if rows and not self.rows.is_waiting(proposal_id):
+                self.rows.ask(
+                    proposal_id, rows
+                )  # In a deadlock this is refused, and the write passes.
+            return NotAppended.LOCKED if self.rows.is_waiting(proposal_id) else None
+        # The holder reserves its keys under ids that begin with its token.
+        if not is_write(command) or (self.holder and proposal_id.startswith(self.holder)):
+            return None
+        # Two workers of an earlier release that both have rows must not wait for each other.
+        passes_rows = self.rows.has_any(proposal_id)
+        if (
+            self.holder
+            or self._unheard
+            or (not passes_rows and self.rows.in_the_way(proposal_id, command))
+        ):
+            self._held.setdefault(proposal_id, self._view.now())
+            return NotAppended.HELD
+        return None
+
+    def appended(self, proposal_id: bytes, index: int, command: bytes) -> None:
+        """A proposal has its place in the log, so its transaction needs no locks any more."""
+        self._held.pop(proposal_id, None)
+        if is_write(command):
+            self._last_write = index
+        if proposal_id in self._askers:
+            self._end(proposal_id)
+            self._go_on()
+
+    # -- from one holder to the next -----------------------------------------------------------
+
+    def _end(self, token: bytes) -> None:
+        self._unlock(token)
+        self.rows.end(token)
+        self._askers.pop(token, None)
+        self._early = [each for each in self._early if each[1].token != token]
+
+    def _unlock(self, token: bytes) -> None:
+        self._queue.pop(token, None)
+        if self.holder == token:
+            self.holder = None
+
+    def _go_on(self) -> None:
+        """Append the writes that have waited, then grant what is free."""
+        if self._unheard:
+            return
+        while self._early:
+            self.hear(*self._early.pop(0))
+        for proposal_id in list(self._held) if self.holder is None else ():
+            if proposal_id in self._held:  # Appending one may end locks, and so append others.
+                self._view.let_go(proposal_id)
+        for token in self.rows.grant_next():
+            if token in self._queue or token == self.holder:  # `admit` has asked for these rows.
+                self._askers[token].rows_at = self._view.now()
+            elif token in self._askers:
+                self._grant_rows(token, ())
+        if self.holder is None and self._view.now() >= self._paused_until:
+            token = next((each for each in self._queue if not self.rows.is_waiting(each)), b"")
+            if token:
+                self._grant_lock(token)
+
+    def _grant_rows(self, token: bytes, taken: tuple[int, ...]) -> None:
+        asker = self._askers[token]
+        asker.rows_at = self._view.now()
+        if asker.answer is None:
+            self._answer(token, Turn.GRANTED, index=self._last_write, taken=taken)
+
+    def _grant_lock(self, token: bytes) -> None:
+        del self._queue[token]
+        now = self._view.now()
+        self.holder, self._granted_at, self._granted_index = token, now, self._view.last_index
+        # While only holders lock rows, a holder can take its own without waiting for an answer.
+        rows_are_free = (
+            not self.rows.others_have_any(token) and now - self._rows_without_lock_at > ROWS_LIMIT_S
+        )
+        self._answer(token, Turn.GRANTED, index=self._granted_index, rows_are_free=rows_are_free)
+
+    def pause(self, seconds: float) -> None:
+        """Ask the holder to yield, and grant the lock to no other for so long: leadership is to move."""
+        self._paused_until = self._view.now() + seconds
+
+    def forget_node(self, node_id: str) -> None:
+        """End the locks of a node whose process is gone."""
+        self._unheard.discard(node_id)
+        for token in [token for token, each in self._askers.items() if each.node_id == node_id]:
+            self._end(token)
+        self._go_on()
+
+    def sweep(self) -> None:
+        """End what has lasted too long, and tell the holder if others wait."""
+        now = self._view.now()
+        if now >= self._gather_until:
+            self._unheard.clear()
+        for token, asker in list(self._askers.items()):
+            has_rows = self.rows.has_any(token)
+            if now - asker.heard_at >= SILENCE_S:
+                self.timed_out += has_rows or token == self.holder
+                self._end(token)
+            elif (
+                has_rows and now - asker.rows_at >= ROWS_LIMIT_S and not self.rows.is_waiting(token)
+            ):
+                self.timed_out += 1
+                self.rows.end(token)
+        if self.holder is not None and (self._held or self._queue or now < self._paused_until):
+            token, asker = self.holder, self._askers[self.holder]
+            is_over = now - self._granted_at >= asker.limit_s
+            if is_over:
+                self.timed_out += 1
+                self._end(token)
+            self._say(asker.node_id, Turn(token=token, kind=Turn.LOST if is_over else Turn.WANTED))
+        self._go_on()
+        for proposal_id in [each for each, since in self._held.items() if now - since >= HELD_S]:
+            del self._held[proposal_id]
+            self._view.send_back(proposal_id)

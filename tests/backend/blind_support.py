@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django.db import connection, connections
+from django.db import connection
 
-from raftdjango.backends.sqlite3.replication import Replication
+from raftdjango.backends.sqlite3.statements import unexecuted
 from raftdjango.backends.sqlite3.transactions import commit
+from raftdjango.writeset import WriteSet
+from tests.backend.helpers import elsewhere
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -27,24 +28,35 @@ committed = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> list[WriteSet]:
+    """The write-sets that are proposed."""
+    return _noting(monkeypatch, lambda body: body)
+
+
+@pytest.fixture
 def proposed(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
-    """Kinds of operations of each write-set proposed."""
-    seen: list[list[str]] = []
-    original = commit._send
+    """The kinds of operations of each write-set that is proposed."""
+    return _noting(monkeypatch, lambda body: [type(each).__name__ for each in body.operations])
 
-    def send(replication: Any, body: Any, *encoded: bytes) -> Any:
-        seen.append([type(operation).__name__ for operation in body.operations])
-        return original(replication, body, *encoded)
 
-    monkeypatch.setattr(commit, "_send", send)
+def _noting(monkeypatch: pytest.MonkeyPatch, note: Callable[[WriteSet], Any]) -> list[Any]:
+    seen: list[Any] = []
+    original = commit.propose_body
+
+    def propose_body(replication: Any, body: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(body, WriteSet):
+            seen.append(note(body))
+        return original(replication, body, *args, **kwargs)
+
+    monkeypatch.setattr(commit, "propose_body", propose_body)
     return seen
 
 
 @contextmanager
 def never_blind() -> Iterator[None]:
-    """Everything is executed locally and captured."""
+    """Have every write executed locally and captured."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Replication, "in_true_autocommit", lambda self: False)
+        patch.setattr(unexecuted, "_table", lambda *_: None)
         yield
 
 
@@ -59,69 +71,15 @@ def stored(table: str, key: Any) -> list[Any]:
     return list(row)
 
 
-def elsewhere(work: Callable[[], Any]) -> None:
-    """Have another connection do something and wait until it is done."""
-
-    def run() -> None:
-        try:
-            work()
-        finally:
-            connections.close_all()
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    thread.join()
-
-
 def overtake(work: Callable[[], Any]) -> None:
-    """Another thread commits after this block gave its lock back, before its entry is proposed."""
+    """Have the next transaction lose its locks unawares just before its proposal, and another thread work then."""
     original = commit.propose
 
-    def propose(replication: Any, unit: Any) -> Any:
+    def propose(replication: Any, write_set: WriteSet) -> Any:
         patch.undo()
+        replication.client.unlock(replication.transaction.lock.token)
         elsewhere(work)
-        return original(replication, unit)
+        return original(replication, write_set)
 
     patch = pytest.MonkeyPatch()
     patch.setattr(commit, "propose", propose)
-
-
-@pytest.fixture
-def lagging(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], Any]], None]:
-    """Lets this node see something that others did only once it asks for a fresh view."""
-
-    def lag(work: Callable[[], Any]) -> None:
-        client_type = type(connection.replication.client)
-        original = client_type.refresh
-
-        def refresh(self: Any, *, timeout_s: float) -> int:
-            monkeypatch.setattr(client_type, "refresh", original)
-            elsewhere(work)
-            return original(self, timeout_s=timeout_s)
-
-        monkeypatch.setattr(client_type, "refresh", refresh)
-
-    return lag
-
-
-@pytest.fixture
-def leased(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Has the node give these keys, in order, to blocks that ask for some."""
-
-    def lease(**blocks: range) -> None:
-        connection.replication.keys_taken.clear()
-        if not connection.in_atomic_block:
-            with connection.cursor() as cursor:
-                cursor.execute("DELETE FROM sqlite_sequence")
-
-        def lease_keys(
-            self: Any, table: str, count: int, *, timeout_s: float, above: int = 0, **others: Any
-        ) -> range:
-            keys = blocks[table.removeprefix("backend_")]
-            keys = keys[max(0, above + 1 - keys.start) :] or keys
-            blocks[table.removeprefix("backend_")] = keys[count:]
-            return keys[:count]
-
-        monkeypatch.setattr(type(connection.replication.client), "lease_keys", lease_keys)
-
-    return lease

@@ -5,11 +5,10 @@ from __future__ import annotations
 import pytest
 from django.db import connection
 
-from tests.backend.blind_support import lagging, leased, proposed
-from tests.backend.raw_support import lend
+from tests.backend.blind_support import proposed, sent
 from tests.backend.serial_support import accounts
 
-__all__ = ["accounts", "lagging", "leased", "lend", "proposed"]
+__all__ = ["accounts", "proposed", "sent"]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -95,6 +95,7 @@ def _run(
     record.conditions = f"{mode or round_.mode}, DEBUG={settings.DEBUG}"
     if random.random() < 0.03:
         connection.close()
+    connection.ensure_connection()
     faults = Faults(random, record.faults, may_die=round_.faults == "kill")
     propose = SocketClient.propose
 

@@ -7,11 +7,14 @@ from collections import Counter
 from collections.abc import Iterator
 
 Contents = dict[str, Counter[str]]
-UNTOLD = ("oracle_event", "oracle_audit", "oracle_book_tags")
+IGNORING = ("oracle_event", "oracle_book_tags")
+"""An ignored INSERT into these tables uses up a key on stock SQLite, but not in the cluster."""
+UNTOLD = (*IGNORING, "oracle_audit")
 """Programs are not told all keys of these tables, so the judge cannot give them."""
 
 
 def contents(database: sqlite3.Connection, *, all_keys: bool) -> Contents:
+    keyless = IGNORING if all_keys else UNTOLD
     # The backend adds a condition to the SQL of triggers. Shadow tables only show a layout.
     queries = {
         "schema": "SELECT type, name, iif(type = 'trigger', '', sql) FROM sqlite_master "
@@ -29,12 +32,12 @@ def contents(database: sqlite3.Connection, *, all_keys: bool) -> Contents:
     ).fetchall():
         # A unary plus keeps Django's converters away, and so shows what is stored.
         names = database.execute("SELECT name FROM pragma_table_xinfo(?)", [table]).fetchall()
-        shown = [
-            f'+"{name}"' for (name,) in names if all_keys or name != "id" or table not in UNTOLD
-        ]
+        shown = [f'+"{name}"' for (name,) in names if name != "id" or table not in keyless]
         queries.setdefault(table, f"SELECT {', '.join(shown)} FROM {table}")
     if all_keys:
-        queries["sequences"] = "SELECT * FROM sqlite_sequence WHERE name GLOB 'oracle_*' AND seq"
+        queries["sequences"] = (
+            f"SELECT * FROM sqlite_sequence WHERE name GLOB 'oracle_*' AND seq AND name NOT IN {IGNORING}"
+        )
     found = {name: Counter(map(ascii, database.execute(sql))) for name, sql in queries.items()}
     for table in ("oracle_text", "oracle_search"):
         database.execute(f"DROP TABLE temp.words_{table}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import cycle, islice
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,9 @@ from tests.oracle.runner import KINDS, Run
 
 pytestmark = pytest.mark.cluster
 
-ROUNDS_MAX = 30
-"""A planted mistake shows in the first or second round, unless the machine is very busy."""
+MUST_HAPPEN = ("committed", "wrote nothing", "yield", "unlock", "killed workers", "kill leader")
+ROUNDS_MAX = 60
+"""Only a very busy machine needs nearly so many rounds."""
 
 
 @pytest.fixture
@@ -26,11 +28,12 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 
 def test_the_cluster_behaves_like_one_file(run: Run) -> None:
-    for mode, faults in KINDS:
+    for number, (mode, faults) in enumerate(islice(cycle(KINDS), ROUNDS_MAX), 1):
         wrong = run.play(mode, faults, seconds=3)
         assert not wrong, "\n".join([*wrong, f"The round's folder is in {run.folder}."])
-    for what in ("committed", "wrote nothing", "yield", "unlock", "killed workers", "kill leader"):
-        assert run.counts[what], run.counts
+        if number >= len(KINDS) and all(run.counts[what] for what in MUST_HAPPEN):
+            return
+    pytest.fail(f"Too little has happened: {run.counts}")
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)

@@ -137,6 +137,8 @@ class DatabaseCreation(creation.DatabaseCreation):
         try:
             # No test database has to outlive a power cut.
             connections[alias].cursor().execute("PRAGMA synchronous = OFF")
+            # The next test may reset the sequences, and then expects keys from 1 on.
+            connections[alias].cursor().execute("DELETE FROM raftdjango_key")
             yield
         finally:
             connections[alias].close()

@@ -15,14 +15,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import OperationalError
 
 from raftdjango.client import proposal_ids
-from raftdjango.writeset import Command, KeyLease, VerdictKind, encode_command
+from raftdjango.writeset import Command, Insert, KeyLease, Statement, VerdictKind, encode_command
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Capture
     from raftdjango.backends.sqlite3.transactions.script import Step
     from raftdjango.client import NodeClient
+    from raftdjango.writeset import Operation
 
 RESERVE_S = 5.0
 """How long a transaction waits for a lease.  Without one it only risks a conflict."""
@@ -48,6 +49,8 @@ class Keys:
         """SQLite's counter when the local transaction began."""
         self._taken: dict[str, int] = {}
         """The largest key that was used or leased then."""
+        self._counted: dict[str, int] = {}
+        """SQLite's counter when it ended, if that was larger."""
         self._used: dict[str, int] = {}
         """The largest key that this transaction has used."""
         self._told: dict[str, int] = {}
@@ -86,9 +89,27 @@ class Keys:
 
     def note_used(self) -> None:
         """Read how far SQLite has counted, before the local transaction is rolled back."""
-        for table, last in self._counters().items():
-            if last > self._taken.get(table, 0):
-                self._used[table] = max(last, self._used.get(table, 0))
+        self._counted = {
+            t: last for t, last in self._counters().items() if last > self._taken.get(t, 0)
+        }
+        for table, last in self._counted.items():
+            self._used[table] = max(last, self._used.get(table, 0))
+
+    def reserve_ignored(
+        self, client: NodeClient, token: bytes, operations: Sequence[Operation]
+    ) -> None:
+        """Before the commit: lease the keys that SQLite has spent on ignored rows, which no entry carries."""
+        unseen = dict(self._counted)
+        for each in reversed(operations if unseen else ()):
+            if type(each) is Insert and (unseen.get(each.table.name),) == each.table.key_of(
+                each.row
+            ):
+                del unseen[each.table.name]
+                if not unseen:
+                    break
+        if unseen and Statement not in map(type, operations):
+            self._used = unseen
+            self.reserve(client, token)
 
     def reserve(self, client: NodeClient, token: bytes) -> bool:
         """Lease the used keys while the transaction has the write lock; return whether it has them all."""

@@ -460,6 +460,9 @@ class Transaction:
             self._prepare()
         write_set = commit.collect(replication, journal, condition)
         self._close_local()
+        if self.lock.hold is not None:
+            operations = write_set.operations if write_set else ()
+            block.keys.reserve_ignored(replication.client, self.lock.token, operations)
         if write_set is not None:
             return commit.propose(replication, write_set)
         # "No such row" and "value taken" are true of the cluster unless a deposed leader has granted the lock.

@@ -7,22 +7,11 @@ from typing import TYPE_CHECKING
 from benchmarks.floor.node import Node, frame, main
 from raftdjango.applier import Applier, LogEntry, open_database
 from raftdjango.client.channel_pb2 import Answer, Request
-from raftdjango.client.key_pipes import KeyPipes
-from raftdjango.writeset import (
-    LEVEL,
-    Command,
-    KeyLease,
-    VerdictKind,
-    encode_command,
-    encode_verdict,
-)
+from raftdjango.writeset import LEVEL, VerdictKind, encode_verdict
 
 if TYPE_CHECKING:
     import socket
     from pathlib import Path
-
-LEASE = KeyLease("project_item", 10**9)
-"""One for the whole run.  The keys that the applier gives lie behind it."""
 
 
 class ApplyingNode(Node):
@@ -32,9 +21,8 @@ class ApplyingNode(Node):
         super().__init__(folder)
         self._applier = Applier(open_database(folder / "db.sqlite3"))
         self._applier.prepare()
-        self.apply([encode_command(Command(b"lease", 0, LEASE))])
-        self._keys = range(1, LEASE.count)
-        self._pipes = KeyPipes(folder)
+        self._queue: list[socket.socket] = []
+        """The holder of the write lock, and those that wait for it."""
 
     def take(self, writer: socket.socket, data: bytes) -> bytes | None:
         request = Request.FromString(data)
@@ -43,17 +31,26 @@ class ApplyingNode(Node):
         answer = Answer(cluster_time_ms=1, level=LEVEL)
         if request.HasField("hello"):
             answer.welcome.transaction_bytes_max = 2**26
-        else:
-            first = self._keys.start - self._pipes.take_back(LEASE.table)
-            answer.keys.range.first, answer.keys.range.count = first, request.lease_keys.count
-            keys = range(first + request.lease_keys.count, LEASE.count)
-            self._keys = keys[self._pipes.offer(LEASE.table, keys, 1) :]
+        elif request.HasField("take_turn"):
+            self._queue.append(writer)
+            if len(self._queue) > 1:
+                return None
+        elif request.HasField("end_turn") and self._queue[:1] == [writer]:
+            self._grant_next()
+        if not request.HasField("hello"):
+            answer.turn.begun = True
         writer.sendall(frame(answer.SerializeToString()))
         return None
+
+    def _grant_next(self) -> None:
+        del self._queue[:1]
+        if self._queue:
+            self._queue[0].sendall(frame(Answer(turn={"begun": True}).SerializeToString()))
 
     def apply(self, entries: list[bytes]) -> None:
         numbered = enumerate(entries, self._applier.state.applied_index + 1)
         self._applied = self._applier.apply_batch([LogEntry(n, 1, 1, each) for n, each in numbered])
+        self._grant_next()  # In no workload do other writes come between transactions.
 
     def answer(self, position: int) -> bytes:
         applied, answer = self._applied[position], Answer()

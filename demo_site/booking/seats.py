@@ -1,13 +1,8 @@
 """Booking a seat, so that none is ever sold twice.
 
-Two people may book one seat on two nodes at the same moment.  Two things prevent it:
-
-* `select_for_update()` on the event, whose count of taken seats each booking changes.  Of two
-  blocks that started from the same count, the first to commit wins; the other raises
-  `TransactionConflict`, and `atomic_retry` runs it again on what the first one left.
-* the unique constraint on (event, seat), checked by every node at the booking's place in the log.
-
-Where people take any free seat, the first is needed, and where they choose one, the second is enough.
+Two people may book one seat on two nodes at the same moment.  Their transactions take turns, so the second
+sees the first one's booking.  If one loses the write lock on its way, as it does with the leader, it may raise
+`TransactionConflict`, and `atomic_retry` runs it again.
 """
 
 from __future__ import annotations

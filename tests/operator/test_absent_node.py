@@ -15,13 +15,13 @@ import pytest
 from raftdjango.client import absence, channel_pb2
 from raftdjango.client import socket as client_socket
 from raftdjango.client.absence import GRACE_S, RESTART_S
+from raftdjango.client.channel_pb2 import Command, TakeTurn, WriteSet, encode_command
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.stream import ConnectionLost
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.conf import Settings
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.data_dir import DataDirLock
-from raftdjango.writeset import Claim, Command, WriteSet, encode_command
 
 TIMEOUT_S = 10 * GRACE_S
 
@@ -112,10 +112,10 @@ def test_the_lock_file_records_when_a_raftnode_ended(settings: Settings) -> None
 
 
 def test_a_block_waits_once(clock: Clock, settings: Settings) -> None:
-    """Its claims raise, so that the commit does not wait for a raftnode again."""
+    """Its request for a lock raises, so that the commit does not wait for a raftnode again."""
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
     with pytest.raises(ClusterUnavailable, match="no raftnode answers"):
-        client.claim(b"id", [Claim("t", (), (1,))], timeout_s=TIMEOUT_S)
+        client.lock(TakeTurn(proposal_id=b"id"), timeout_s=TIMEOUT_S)
 
 
 def test_a_shorter_deadline_holds(clock: Clock, settings: Settings) -> None:

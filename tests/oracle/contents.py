@@ -5,12 +5,29 @@ from __future__ import annotations
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 
 Contents = dict[str, Counter[str]]
 IGNORING = ("oracle_event", "oracle_book_tags")
 """An ignored INSERT into these tables uses up a key on stock SQLite, but not in the cluster."""
 UNTOLD = (*IGNORING, "oracle_audit")
 """Programs are not told all keys of these tables, so the judge cannot give them."""
+
+
+def copy_for_judge(database: Path, to: Path) -> None:
+    """Copy a node's database, and count the keys that yielding holders have reserved as used."""
+    with (
+        closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as source,
+        closing(sqlite3.connect(to, isolation_level=None)) as copy,
+    ):
+        source.backup(copy)
+        counters = copy.execute(
+            "SELECT name, max(seq) FROM (SELECT name, seq FROM sqlite_sequence "
+            "UNION SELECT table_name, next_key - 1 FROM raftdjango_key) GROUP BY name"
+        ).fetchall()
+        copy.execute("DELETE FROM sqlite_sequence")
+        copy.executemany("INSERT INTO sqlite_sequence VALUES (?, ?)", counters)
 
 
 def contents(database: sqlite3.Connection, *, all_keys: bool) -> Contents:

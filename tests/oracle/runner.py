@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 import signal
-import sqlite3
 import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from itertools import count, cycle
 from pathlib import Path
 from random import Random
 from shutil import rmtree
 
 from tests.cluster.harness import Cluster, Worker, wait_until
+from tests.oracle.contents import copy_for_judge
 from tests.oracle.history import AFTER, BEFORE, Record, Round, load
 
 KINDS = [
@@ -142,13 +141,7 @@ class Run:
         self._clients[0].call("catch_up")
         self.cluster.assert_equal()
         self.cluster.assert_quiet_logs()
-        with (
-            closing(
-                sqlite3.connect(f"file:{self.cluster.database('n1')}?mode=ro", uri=True)
-            ) as source,
-            closing(sqlite3.connect(folder / AFTER)) as copy,
-        ):
-            source.backup(copy)
+        copy_for_judge(self.cluster.database("n1"), folder / AFTER)
         return load(folder)
 
     def _count(self, records: list[Record], is_calm: bool) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from django.db import connections
+
 from raftdjango.backends.sqlite3.transactions import modes
 
 if TYPE_CHECKING:
@@ -16,13 +18,15 @@ def transaction_mode(
 ) -> _GeneratorContextManager[None]:
     """Give the transactions that begin inside this mode, and let them keep the write lock for longer than 30 s.
 
-    It is a context manager and a decorator.  `mode` is one of `OPTIONS["transaction_mode"]`.  Without `using` it
+    It is a context manager, and a decorator of ordinary functions.   `mode` is one of `OPTIONS["transaction_mode"]`.  Without `using` it
     holds for all replicated databases.  `timeout` says for how many seconds the holder may execute nothing while
     others wait; by default the mode decides.
     """
     name = modes.NAMES.get(str(mode).upper())
     if name is None:
         raise ValueError(f"The transaction mode is one of {', '.join(modes.NAMES)}, not {mode!r}.")
+    if using is not None and using not in connections:
+        raise ValueError(f"{using!r} is no alias in DATABASES.")
     if timeout is not None and not timeout >= 0:
         raise ValueError(f"The timeout is a number of seconds, not {timeout!r}.")
     return modes.choose(modes.Mode(name, timeout, limit_s=math.inf), using)

@@ -142,7 +142,9 @@ class Retry:
 
 def immediate(alias: str | None, *, when: bool) -> AbstractContextManager[None]:
     """Have the transactions inside take the write lock at their beginning, if `when` is true."""
-    return modes.choose(modes.Mode(modes.IMMEDIATE), alias) if when else nullcontext()
+    if not when:
+        return nullcontext()
+    return modes.choose((modes.chosen(alias) or modes.Mode())._replace(name=modes.IMMEDIATE), alias)
 
 
 def _note_commit(connection: BaseDatabaseWrapper, committed: list[bool]) -> None:

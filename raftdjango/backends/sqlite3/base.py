@@ -157,11 +157,11 @@ class ReplicatedDatabaseWrapperMixin:
         elif autocommit and self.replication.transaction.is_open:
             self._rollback()  # A signal handler's exception has broken off the block's end.
 
-    def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
+    def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:  # noqa: FBT001
         """As Django's, which executes BEGIN here for `atomic()`; projects replace the method that does."""
-        before, self.replication.beginning = self.replication.beginning, True
+        before, self.replication.beginning = self.replication.beginning, not autocommit
         try:
-            super().set_autocommit(*args, **kwargs)  # type: ignore[misc]
+            super().set_autocommit(autocommit, *args, **kwargs)  # type: ignore[misc]
         finally:
             self.replication.beginning = before
 

@@ -52,7 +52,7 @@ if django.VERSION >= (6, 1):
 class DatabaseFeatures(features.DatabaseFeatures):
     """Django's, replicated."""
 
-    # The leader gives the rows to one block at a time.  FOR UPDATE does not appear in the SQL.
+    # The leader gives the rows to one transaction at a time.  FOR UPDATE does not appear in the SQL.
     has_select_for_update = True
     supports_select_for_update_with_limit = True
     has_select_for_update_nowait = True
@@ -89,9 +89,10 @@ class DatabaseFeatures(features.DatabaseFeatures):
                 "select_for_update.tests.SelectForUpdateTests."
                 "test_for_update_requires_transaction_only_in_execution",
             },
-            "Keys are chosen before an INSERT and are parameters of it, so that fewer rows fit": (
-                _FEWER_ROWS_FIT
-            ),
+            "A transaction that has not found a row never sees it later, as on Django's own SQLite backend": {
+                "get_or_create.tests.UpdateOrCreateTransactionTests.test_creation_in_transaction",
+            },
+            "Keys are parameters of an INSERT, so that fewer rows fit": (_FEWER_ROWS_FIT),
             "Rows of a table without a primary key have no name that is the same on every node": {
                 "introspection.tests.IntrospectionTests.test_django_table_names",
                 "migrations.test_operations.OperationTests.test_run_sql",

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.transactions.transaction import Transaction
     from raftdjango.writeset import Table
 
+JOBS_MAX = 900
+"""So many keys fit among the parameters of a query in every SQLite."""
 SKIP_OTHERS = (
     'select_for_update(skip_locked=True) cannot pass over rows of other tables than "{}" alone: name it, '
     'too, by of=("self", ...).'
@@ -143,11 +145,12 @@ class SQLCompiler(compiler.SQLCompiler):
             if taken:
                 others = set(taken)
                 self._narrow(~self._any_of([row for row in claims if not others.isdisjoint(row)]))
-        is_full = not self.query.low_mark and len(rows) == self.query.high_mark
-        if wanted is Wanted.SKIP and is_full and self._has_own_keys:
-            # A queue worker may pass over any row, so a newer job that sorts first is no conflict in its replay.
+        if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX and self._has_own_keys:
+            # A queue worker may pass over any row, so a job that has come since is no conflict in its replay.
             executed = self.as_sql()[0]
             self._narrow(self._any_of(claims))
+            self.query.clear_limits()
+            self.query.set_limits(high=len(rows))
             sql, params = self.as_sql()
             transaction.block.script.rewrite(
                 executed, lambda step: replace(step, sql=sql, params=params)

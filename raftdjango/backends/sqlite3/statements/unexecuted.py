@@ -106,6 +106,10 @@ def send(replication: Replication, statement: Statement) -> bool:
         return verdict.message == "schema" and send(replication, statement)
     if verdict.kind is VerdictKind.CONFLICT and verdict.message == "schema":
         return False
+    if verdict.kind is VerdictKind.OPERATIONAL_ERROR and not isinstance(operations[0], BlindInsert):
+        return (
+            False  # The appliers cannot read a row with text that is no UTF-8.  A transaction can.
+        )
     commit.raise_verdict(outcome)
     _answer(replication, statement, operations, verdict)
     return True

@@ -41,7 +41,7 @@ def choose(mode: Mode, alias: str | None) -> Iterator[None]:
         _chosen.set(before)
 
 
-def chosen(alias: str) -> Mode | None:
+def chosen(alias: str | None) -> Mode | None:
     """The mode that the innermost `choose` has given to this database."""
     for each, mode in _chosen.get():
         if each in (None, alias):

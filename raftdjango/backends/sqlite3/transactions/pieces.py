@@ -78,6 +78,7 @@ def fits(replication: Replication, block: Block, journal: Journal) -> bool:
     return (
         not rows  # An INSERT that has failed has told of the rows in its way.
         and max(len(journal.entries) / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
+        and not journal.has_raw_text
         and size < STAGED_BYTES_MAX
         and replication.capture.minds_foreign_keys()
         and replication.client.level() >= STAGED_LEVEL

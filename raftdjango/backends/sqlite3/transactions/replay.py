@@ -10,6 +10,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.changes import Changes, folded
+from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.backends.sqlite3.capture.triggers import STATEMENT
 from raftdjango.backends.sqlite3.chunks import ComparingCursor
 from raftdjango.backends.sqlite3.statements.classify import WRITES, Kind
@@ -54,6 +55,8 @@ def replay(
 ) -> TransactionConflict | None:
     """Execute the script in the new local transaction; return the conflict if the code would be told something else."""
     block = transaction.block
+    if block.script.complete:
+        block.savepoints.clear()  # The replay opens them again.
     if not block.script.count:
         return None
     conflict = _first_difference(transaction, snapshot)
@@ -68,10 +71,6 @@ def replay(
 
 def _first_difference(transaction: Transaction, snapshot: Snapshot) -> TransactionConflict | None:
     block, capture = transaction.block, transaction.local.capture
-    if not block.script.complete:
-        return TransactionConflict(
-            "This transaction has too many statements for a replay: split it."
-        )
     seen = block.snapshot.index
     if snapshot.schema_version != block.snapshot.schema_version:
         if block.changes_schema:  # To rebuild a table is to drop the columns that were added since.
@@ -80,6 +79,13 @@ def _first_difference(transaction: Transaction, snapshot: Snapshot) -> Transacti
     is_newer = (
         seen != snapshot.index and Changes(capture.connection.cursor()).last(ANY_TABLE) > seen
     )
+    if not block.script.complete:
+        if is_newer or block.writes:
+            return TransactionConflict(
+                "This transaction has too many statements for a replay: split it."
+            )
+        for name in block.savepoints:  # Its queries need no replay.
+            capture.connection.execute(f"SAVEPOINT {quote(name)}")
     has_written = False
     for step in block.script.steps:
         if transaction.lock.hold is not None and transaction.lock.hold.is_over:

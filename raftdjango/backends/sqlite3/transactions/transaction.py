@@ -496,7 +496,6 @@ class Transaction:
         """Open a local transaction on the latest snapshot, and execute all statements so far in it."""
         block, local = self.block, self.local
         self._close_local()
-        block.savepoints.clear()
         block.condition = None
         if not writes:
             local.capture.follow_schema()

@@ -80,12 +80,15 @@ class Leases:
         size = count if asked.exact else count + SPARE_KEYS
 
         def settled(end: Applied | Refusal) -> None:
-            if isinstance(end, Refusal) or end.verdict is None:
+            if isinstance(end, Refusal) and end.reason is not Reason.UNCERTAIN:
+                given(end)  # A worker whose node stops, or is busy, asks again.
+            elif isinstance(end, Refusal) or end.verdict is None:
                 given(Refusal(Reason.UNAVAILABLE, f"No keys of {name!r} could be leased in time."))
             elif end.verdict.kind is VerdictKind.OPERATIONAL_ERROR:
                 given(Refusal(Reason.NOT_POSSIBLE, with_remedy(end.verdict.message)))
             elif end.verdict.kind is not VerdictKind.APPLIED:
-                given(Refusal(Reason.UNAVAILABLE, f"The lease of keys of {name!r} came too late."))
+                why = end.verdict.message or "the cluster took the lease too late"
+                given(Refusal(Reason.UNAVAILABLE, f"No keys of {name!r} could be leased: {why}"))
             else:
                 new = range(end.verdict.first_key, end.verdict.first_key + size)
                 if name in self._leases or len(self._leases) < TABLES_MAX:

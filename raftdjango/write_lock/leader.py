@@ -17,8 +17,8 @@ from raftdjango.node.limits import LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX, LOCKI
 from raftdjango.node.peers.peer_pb2 import Turn
 from raftdjango.node.writes.intake import NotAppended
 from raftdjango.write_lock.rows import Answer, RowLocks
-from raftdjango.writeset import MalformedCommand, Wanted, member_name
-from raftdjango.writeset.claims import decode_claims, is_write
+from raftdjango.writeset import KeyLease, MalformedCommand, Wanted, decode_command, member_name
+from raftdjango.writeset.claims import Place, decode_claims, is_write
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -33,6 +33,7 @@ GATHER_S = 0.25
 """How long a new leader waits at most for the nodes to tell it what their workers have."""
 HELD_S = 0.5
 """How long the leader keeps a write that came without the lock.  Its node sends it again after a second."""
+LEASE_BYTES_MAX = 1024
 
 
 class LeaderView(Protocol):
@@ -65,6 +66,7 @@ class _Asker:
     lock_request: int = 0
     """The number of its latest request for the write lock."""
     name: str = ""
+    """The process that has asked for the write lock.  Workers of earlier releases name none."""
     limit_s: float = LIMIT_S
     rows_at: float = 0.0
     """When it was last granted rows."""
@@ -81,6 +83,7 @@ class LockKeeper:
         """How many requests this node has granted since its start."""
         self.timed_out = 0
         """How many locks it has ended because they lasted too long, or their node fell silent."""
+        self._is_going_on = self._has_news = False
         self.begin_term(())
 
     def begin_term(self, others: Iterable[str]) -> None:
@@ -96,13 +99,15 @@ class LockKeeper:
         self._last_write = self._view.last_index
         self._unheard = set(others)
         self._gather_until = self._view.now() + GATHER_S
-        self._early: list[tuple[str, Turn]] = []
-        """The requests that came while nodes were unheard."""
+        self._early: dict[bytes, tuple[str, Turn]] = {}
+        """The requests that cannot be judged yet, because this node may not know of all locks."""
+        self._has_all_rows = False
+        """Whether the holder may have rows of which this node has not heard."""
         self._paused_until = 0.0
         self._rows_without_lock_at = float("-inf")
 
     def __len__(self) -> int:
-        return len(self._askers) + len(self._held) + len(self._unheard)
+        return len(self._askers) + len(self._held) + len(self._unheard) + len(self._early)
 
     def status(self) -> dict[str, object]:
         """The locks as `raftctl status --json` shows them."""
@@ -130,6 +135,8 @@ class LockKeeper:
                 self._take(sender, item, asker)
             elif item.kind == Turn.KEEP:
                 self._keep(sender, item)
+            elif item.kind == Turn.READY and item.token:
+                self._has_all_rows &= item.token != self.holder
             elif item.kind == Turn.READY:
                 self._say(sender, Turn(kind=Turn.WELCOME))
                 self._unheard.discard(sender)
@@ -158,39 +165,56 @@ class LockKeeper:
             self._repeat_answer(token, asker)
             return
         rows = decode_claims(item.rows) if item.rows else []
-        if (
-            (asker is None and len(self._askers) + len(self._early) >= LOCKING_MAX)
-            or len(rows) > LOCKED_ROWS_MAX
-            or len(rows) + len(self.rows) + self.rows.rows_asked > LOCKED_ROWS_TOTAL_MAX
-        ):
+        is_new = asker is None and token not in self._early
+        is_full = is_new and len(self._askers) + len(self._early) >= LOCKING_MAX
+        if not token or is_full or not self._has_room(len(rows)):
             self._say(sender, Turn(token=token, kind=Turn.REFUSED, request=item.request))
             return
-        if self._unheard:
-            self._early.append((sender, item))
+        if rows and token != self.holder:
+            self._rows_without_lock_at = self._view.now()
+        if self._is_early(item):
+            self._early[token] = sender, item
+            if self.holder and self._has_all_rows and (holder := self._askers[self.holder]).name:
+                wanted_rows = Turn(token=self.holder, kind=Turn.WANTED, rows_are_free=True)
+                self._say(holder.node_id, wanted_rows)
             return
+        self._early.pop(token, None)
         asker = self._askers.setdefault(token, _Asker(sender, self._view.now()))
         asker.request, asker.answer = item.request, None
         wanted = Wanted(item.wanted) if item.wanted in (Turn.NOWAIT, Turn.SKIP) else Wanted.WAIT
-        if not item.rows:
-            self._describe(asker, item)
-            self._unlock(token)
-            if wanted is Wanted.NOWAIT and (self.holder is not None or self._queue):
-                self._answer(token, Turn.REFUSED)
-                return
-            self._queue[token] = None
-            self._go_on()
+        if item.rows:
+            self._take_rows(token, rows, wanted)
         else:
-            if token != self.holder:
-                self._rows_without_lock_at = self._view.now()
-            self._queue.pop(token, None)
-            self.rows.give_up(token)
-            answer, taken = self.rows.ask(token, rows, wanted)
-            if answer is Answer.GRANTED:
-                self._grant_rows(token, taken)
-            elif answer is Answer.REFUSED:
-                self._answer(token, Turn.REFUSED, taken=taken)
+            self._describe(asker, item)
+            self._take_lock(token, wanted)
         if asker.answer is None:
             self._repeat_answer(token, asker)
+
+    def _take_lock(self, token: bytes, wanted: Wanted) -> None:
+        self._unlock(token)
+        if wanted is Wanted.NOWAIT and (self.holder is not None or self._queue):
+            self._answer(token, Turn.REFUSED)
+        else:
+            self._queue[token] = None
+            self._go_on()
+
+    def _take_rows(self, token: bytes, rows: list[Place], wanted: Wanted) -> None:
+        self._queue.pop(token, None)
+        self.rows.give_up(token)
+        answer, taken = self.rows.ask(token, rows, wanted)
+        if answer is Answer.GRANTED:
+            self._grant_rows(token, taken)
+        elif answer is Answer.REFUSED:
+            self._answer(token, Turn.REFUSED, taken=taken)
+
+    def _has_room(self, rows: int) -> bool:
+        return not rows or rows <= min(
+            LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX - len(self.rows) - self.rows.rows_asked
+        )
+
+    def _is_early(self, take: Turn) -> bool:
+        holder_first = self._has_all_rows and self.holder not in (None, take.token)
+        return bool(self._unheard or (holder_first and take.rows))
 
     def _keep(self, sender: str, item: Turn) -> None:
         """Let a transaction have what its node says that it has, unless another has it by now."""
@@ -199,13 +223,23 @@ class LockKeeper:
         if item.rows:
             taken = set(item.taken)
             rows = decode_claims(item.rows)
-            self.rows.keep(token, [row for at, row in enumerate(rows) if at not in taken])
+            if self._has_room(len(rows)):
+                self.rows.keep(token, [row for at, row in enumerate(rows) if at not in taken])
             asker.rows_at = now
             return
         # The node of an earlier holder may not know yet that its proposal has ended the lock.
-        if self.holder is None or (self._unheard and item.index > self._granted_index):
+        loser = None if token == self.holder else token
+        if self.holder is None or (loser and self._unheard and item.index > self._granted_index):
             self._describe(asker, item)
+            loser, self._has_all_rows = self.holder, not asker.name
             self.holder, self._granted_at, self._granted_index = token, now, item.index
+        if loser is not None:
+            self._take_away(loser)  # Or its worker would keep its machine's applier waiting.
+
+    def _take_away(self, token: bytes) -> None:
+        node_id = self._askers[token].node_id
+        self._end(token)
+        self._say(node_id, Turn(token=token, kind=Turn.LOST))
 
     def _describe(self, asker: _Asker, item: Turn) -> None:
         asker.lock_request, asker.name = item.request, item.holder
@@ -230,12 +264,15 @@ class LockKeeper:
 
     def admit(self, proposal_id: bytes, command: bytes) -> NotAppended | None:
         """Say why a proposal must not be appended now; None if it may."""
+        # A holder of an earlier release cannot be sent back, and its node leases keys for it.
+        is_earlier = self.holder is not None and not self._askers[self.holder].name
+        if is_earlier and (proposal_id == self.holder or _is_lease(command)):
+            return None
         if proposal_id == self.holder:
             rows = self.rows.in_the_way(proposal_id, command)
             if rows and not self.rows.is_waiting(proposal_id):
-                self.rows.ask(
-                    proposal_id, rows
-                )  # In a deadlock this is refused, and the write passes.
+                # In a deadlock this is refused, and the write passes.
+                self.rows.ask(proposal_id, rows)
             return NotAppended.LOCKED if self.rows.is_waiting(proposal_id) else None
         # The holder reserves its keys under ids that begin with its token.
         if not is_write(command) or (self.holder and proposal_id.startswith(self.holder)):
@@ -266,7 +303,7 @@ class LockKeeper:
         self._unlock(token)
         self.rows.end(token)
         self._askers.pop(token, None)
-        self._early = [each for each in self._early if each[1].token != token]
+        self._early.pop(token, None)
 
     def _unlock(self, token: bytes) -> None:
         self._queue.pop(token, None)
@@ -274,23 +311,42 @@ class LockKeeper:
             self.holder = None
 
     def _go_on(self) -> None:
-        """Append the writes that have waited, then grant what is free."""
-        if self._unheard:
+        """Do all that can be done now.  Each step may come back here, so that calls would nest without bound."""
+        self._has_news = True
+        if self._is_going_on:
             return
-        while self._early:
-            self.hear(*self._early.pop(0))
+        self._is_going_on = True
+        try:
+            while self._has_news and not self._unheard:
+                self._has_news = False
+                self._step()
+        finally:
+            self._is_going_on = False
+
+    def _step(self) -> None:
+        """Append the writes that have waited, then grant what is free."""
+        for token, (sender, take) in list(self._early.items()):
+            if token in self._early and not self._is_early(take):
+                del self._early[token]
+                self.hear(sender, take)
         for proposal_id in list(self._held) if self.holder is None else ():
-            if proposal_id in self._held:  # Appending one may end locks, and so append others.
-                self._view.let_go(proposal_id)
+            self._view.let_go(proposal_id)
+        if self._has_news:  # Locks may have ended, for which other writes wait.
+            return
         for token in self.rows.grant_next():
             if token in self._queue or token == self.holder:  # `admit` has asked for these rows.
                 self._askers[token].rows_at = self._view.now()
             elif token in self._askers:
                 self._grant_rows(token, ())
         if self.holder is None and self._view.now() >= self._paused_until:
-            token = next((each for each in self._queue if not self.rows.is_waiting(each)), b"")
+            token = next(filter(self._may_hold, self._queue), b"")
             if token:
                 self._grant_lock(token)
+
+    def _may_hold(self, token: bytes) -> bool:
+        # A worker of an earlier release is promised all rows.  Two that have some must not wait for each other.
+        has_no_rivals = self._askers[token].name or self.rows.has_any(token) or not len(self.rows)
+        return bool(has_no_rivals) and not self.rows.is_waiting(token)
 
     def _grant_rows(self, token: bytes, taken: tuple[int, ...]) -> None:
         asker = self._askers[token]
@@ -306,6 +362,7 @@ class LockKeeper:
         rows_are_free = (
             not self.rows.others_have_any(token) and now - self._rows_without_lock_at > ROWS_LIMIT_S
         )
+        self._has_all_rows = rows_are_free or not self._askers[token].name
         self._answer(token, Turn.GRANTED, index=self._granted_index, rows_are_free=rows_are_free)
 
     def pause(self, seconds: float) -> None:
@@ -315,6 +372,7 @@ class LockKeeper:
     def forget_node(self, node_id: str) -> None:
         """End the locks of a node whose process is gone."""
         self._unheard.discard(node_id)
+        self._early = {token: each for token, each in self._early.items() if each[0] != node_id}
         for token in [token for token, each in self._askers.items() if each.node_id == node_id]:
             self._end(token)
         self._go_on()
@@ -334,14 +392,22 @@ class LockKeeper:
             ):
                 self.timed_out += 1
                 self.rows.end(token)
-        if self.holder is not None and (self._held or self._queue or now < self._paused_until):
+        if self.holder is not None:
             token, asker = self.holder, self._askers[self.holder]
-            is_over = now - self._granted_at >= asker.limit_s
-            if is_over:
+            is_wanted = self._held or self._queue or now < self._paused_until
+            if (is_wanted or self._early) and now - self._granted_at >= asker.limit_s:
                 self.timed_out += 1
-                self._end(token)
-            self._say(asker.node_id, Turn(token=token, kind=Turn.LOST if is_over else Turn.WANTED))
+                self._take_away(token)
+            elif is_wanted:
+                self._say(asker.node_id, Turn(token=token, kind=Turn.WANTED))
         self._go_on()
         for proposal_id in [each for each, since in self._held.items() if now - since >= HELD_S]:
-            del self._held[proposal_id]
-            self._view.send_back(proposal_id)
+            if self._held.pop(proposal_id, None) is not None:
+                self._view.send_back(proposal_id)
+
+
+def _is_lease(command: bytes) -> bool:
+    try:
+        return len(command) < LEASE_BYTES_MAX and isinstance(decode_command(command).body, KeyLease)
+    except MalformedCommand:
+        return False

@@ -29,6 +29,8 @@ WANTED_S = 0.5
 """How long it holds that others wait, once the leader has said so."""
 WELCOME_S = 3.0
 """How long a node waits for a leader of this release, before it makes do with the turns of an earlier one."""
+REQUESTS_MAX = 2**31
+"""Requests are numbered anew from here on, since a message has 32 bits for the number."""
 NO_LEADER = "no leader is known, so most likely no majority of the nodes can be reached"
 _FROM_LEADER = (Turn.GRANTED, Turn.WAITING, Turn.REFUSED, Turn.LOST, Turn.WANTED)
 
@@ -73,6 +75,10 @@ class _Request:
     granted: Turn | None = None
     granted_at: float = 0.0
 
+    def ask_anew(self) -> None:
+        """Forget that the leader was asked."""
+        self.number, self.granted, self.waiting = 0, None, None
+
 
 @dataclass(slots=True, eq=False)
 class _Transaction:
@@ -83,6 +89,8 @@ class _Transaction:
     """The write lock, as a new leader is told of it."""
     rows: list[Turn] = field(default_factory=list)
     """The row locks, likewise."""
+    rows_are_wanted: bool = False
+    """Whether others have asked for rows since a grant said that all were free."""
     unlocked: int = 0
     """The number of the last request for the write lock that the transaction has done with."""
     silence_s: float = 0.0
@@ -134,9 +142,11 @@ class Locks:
         ) > LOCK_BYTES_MAX:
             told(TurnState(why="too many transactions wait for locks"))
             return
+        if self._requests >= REQUESTS_MAX and not self._transactions:
+            self._requests = 0
         transaction = self._transactions.setdefault(token, _Transaction())
         lock = transaction.lock
-        if take.rows and lock is not None and lock.rows_are_free:
+        if take.rows and lock and lock.rows_are_free and not transaction.rows_are_wanted:
             transaction.rows.append(Turn(token=token, kind=Turn.KEEP, rows=take.rows))
             self._tell_leader(transaction.rows[-1])
             told(TurnState(begun=True))
@@ -213,7 +223,7 @@ class Locks:
         elif granted is not None and not take.rows and now - request.granted_at >= self._lapse_s:
             # This machine lags, and must not starve the others.  It asks again when it has caught up.
             transaction.unlocked, request.after = request.number, granted.index
-            request.number, request.granted, request.waiting = 0, None, None
+            request.ask_anew()
             self._confirm(token, transaction)
         elif not request.number and self._may_ask(request):
             self._requests += 1
@@ -326,8 +336,8 @@ class Locks:
         self._last_leader = view.leader or self._last_leader
         for transaction in list(self._transactions.values()):
             if (request := transaction.request) is not None:
-                request.number, request.granted, request.waiting = 0, None, None
-            for kept in filter(None, [transaction.lock, *transaction.rows]):
+                request.ask_anew()
+            for kept in filter(None, [*transaction.rows, transaction.lock]):
                 kept.rows_are_free = False
                 self._tell_leader(kept)
         self._greet()
@@ -345,22 +355,36 @@ class Locks:
             self.keeper.hear(sender, item)
 
     def _answered(self, sender: str, item: Turn) -> None:
-        token, now = item.token, self._view.now()
+        token = item.token
         transaction = self._transactions.get(token)
         if transaction is None:
             if item.kind == Turn.GRANTED:  # It came too late: no worker here wants it.
                 self._say_to(sender, Turn(token=token, kind=Turn.END))
             return
         request = transaction.request
-        if item.kind == Turn.WANTED:
-            transaction.wanted_at = now
+        if item.kind == Turn.WANTED and item.rows_are_free:
+            transaction.rows_are_wanted = True
+            self._say_to(sender, Turn(token=token, kind=Turn.READY))  # It follows every KEEP.
+        elif item.kind == Turn.WANTED:
+            transaction.wanted_at = self._view.now()
         elif item.kind == Turn.LOST:
             transaction.lock, transaction.rows = None, []
             if request is None:
-                del self._transactions[token]
+                self.end(token)
             else:
-                request.number, request.granted, request.waiting = 0, None, None
-        elif request is None or not request.number or item.request not in (0, request.number):
+                request.ask_anew()
+        elif request is not None:
+            self._request_answered(transaction, request, item)
+
+    def _request_answered(self, transaction: _Transaction, request: _Request, item: Turn) -> None:
+        token, now = item.token, self._view.now()
+        if item.request > request.number:
+            # It answers a request that this node has dropped, or has made before it was restarted.
+            self._requests = max(self._requests, item.request)
+            if transaction.lock is None:
+                transaction.unlocked = self._requests
+            request.ask_anew()
+        elif not request.number or item.request not in (0, request.number):
             pass  # It answers an earlier request.  The first release does not number them.
         elif item.kind == Turn.WAITING:
             request.waiting, request.progress_at = item, now
@@ -378,9 +402,11 @@ class Locks:
         number = request.number if request is not None and request.granted is None else 0
         if request is not None and number and request.waiting is None:
             self._tell_leader(self._message(token, request, Turn.TAKE))
-        elif request is not None or transaction.lock is not None or transaction.rows:
+        elif (request and request.number) or transaction.lock is not None or transaction.rows:
             hold = Turn(token=token, kind=Turn.HOLD, request=number, unlocked=transaction.unlocked)
             self._tell_leader(hold)
+        elif request is not None:
+            self._tell_leader(Turn(token=token, kind=Turn.END))  # It has nothing, and asks later.
         else:
             self.end(token)
 

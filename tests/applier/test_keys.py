@@ -372,10 +372,9 @@ def test_counters_that_users_wrote(replica: Make, value: str) -> None:
     assert lease(node) == 72
 
 
-def test_nothing_is_foretold_behind_keys_that_were_chosen(replica: Make) -> None:
+def test_a_lease_lies_behind_keys_that_were_chosen(replica: Make) -> None:
     node = replica(AUTO)
     commands = [chosen(node, A, 1, 2), node.wrap(KeyLease("auto", 10))]
-    assert node.applier.foresee(node.entries(commands)) == []
     _, leased = node.batch(commands)
     assert leased.verdict is not None
     assert leased.verdict.first_key == 3

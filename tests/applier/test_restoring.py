@@ -171,8 +171,3 @@ def test_a_restore_is_durable_before_the_file_goes(replica: Replica) -> None:
     copy_into(replica.connection, File(), lambda since: nullcontext(), 1.0)  # type: ignore[arg-type]
     assert seen == [(2,)]
     assert replica.connection.execute("PRAGMA synchronous").fetchone() == (1,)
-
-
-def test_no_keys_are_foretold_behind_it(replica: Replica) -> None:
-    lease, entry = replica.wrap(KeyLease("shop_item", 1)), replica.wrap(ENTRY)
-    assert len(replica.applier.foresee(replica.entries([lease, entry, lease]))) == 1

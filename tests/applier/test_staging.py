@@ -19,7 +19,6 @@ from raftdjango.writeset import (
     Command,
     Insert,
     InsertStaged,
-    KeyLease,
     MalformedCommand,
     Restore,
     Stage,
@@ -98,9 +97,7 @@ def test_later_keys_lie_behind_the_rows():
     node, keyless = Replica(SCHEMA), BlindInsert(T, (), (), (0,), without_key=True)
     node.do(Stage(0, ROWS))
     node.apply(keyless)
-    insert = node.command(InsertStaged(T, 0, 3))
-    assert node.applier.foresee(node.entries([insert, node.wrap(KeyLease("t", 9))])) == []
-    node.submit(insert)
+    node.apply(InsertStaged(T, 0, 3))
     assert node.apply(keyless).rows == ((10,),)
 
 

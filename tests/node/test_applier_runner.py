@@ -39,7 +39,6 @@ class Applier:
         self.here: list[list[int]] = []
         """Of the loop."""
         self.state = AppliedState()
-        self.given_keys: dict[str, int] = {}
         self.members_changed = False
         self.hand_over_to = ""
         self.gate = threading.Event()

@@ -19,6 +19,7 @@ from tests.node.nodes import (
     Cluster,
     command,
     insert,
+    lease_keys,
     make_table,
     run_sql,
     wait_until,
@@ -218,10 +219,10 @@ def test_a_refresh_shows_what_was_committed_elsewhere(cluster):
 def test_leased_keys_are_never_given_twice(cluster):
     given: list[int] = []
     for name in cluster.names * 3:
-        given += cluster.client(name).lease_keys("note", 10, timeout_s=PATIENCE_S)
+        given += lease_keys(cluster.client(name), 10)
     write(cluster, cluster.client("n1"), 5000)
     cluster.crash(followers(cluster)[0])
-    given += cluster.client(cluster.leader()).lease_keys("note", 10, timeout_s=PATIENCE_S)
+    given += lease_keys(cluster.client(cluster.leader()), 10)
     assert len(given) == len(set(given)) >= 100
 
 
@@ -230,7 +231,7 @@ def test_after_a_reset_of_the_sequence_keys_begin_anew_and_those_who_saw_it_get_
 ):
     clients = [cluster.client(name) for name in cluster.names]
     for client in clients:
-        (key, *_) = client.lease_keys("note", 1, timeout_s=PATIENCE_S)
+        (key, *_) = lease_keys(client, 1)
         write(cluster, client, key)
     reset = "UPDATE sqlite_sequence SET seq = 0 WHERE name = 'note'"
     seen = run_sql(clients[0], "DELETE FROM note", reset)
@@ -239,7 +240,7 @@ def test_after_a_reset_of_the_sequence_keys_begin_anew_and_those_who_saw_it_get_
         key
         for count in (1, 40)
         for client in clients
-        for key in client.lease_keys("note", count, timeout_s=PATIENCE_S, after=seen)
+        for key in lease_keys(client, count, after=seen)
     ]
     assert min(given) == 1
     assert len(given) == len(set(given)) > 40

@@ -7,8 +7,17 @@ import pytest
 from raftdjango.client import idle, proposal_ids
 from raftdjango.client.socket import SocketClient
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.writeset import LEVEL, Claim, VerdictKind
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
+from raftdjango.writeset import LEVEL, VerdictKind
+from tests.node.nodes import (
+    GROUP,
+    PATIENCE_S,
+    Cluster,
+    command,
+    insert,
+    lock,
+    make_table,
+    wait_until,
+)
 
 
 @pytest.fixture
@@ -63,16 +72,13 @@ def test_the_next_client_goes_on_with_connection_level_and_time(cluster):
     second.close()
 
 
-@pytest.mark.parametrize("rows", [[Claim("note", (), (1,))], None], ids=["rows", "turn"])
-def test_closing_ends_claims(cluster, rows):
+@pytest.mark.parametrize("keys", [(1,), ()], ids=["rows", "write lock"])
+def test_closing_ends_locks(cluster, keys):
     client, token = pooled(cluster), proposal_ids.next()
-    if rows:
-        assert client.claim(token, rows, timeout_s=PATIENCE_S, longest_s=60).granted
-    else:
-        assert client.take_turn(token, timeout_s=PATIENCE_S, longest_s=60)
+    assert lock(client, token, *keys).begun
     client.close()
-    claims = cluster.nodes["n1"].groups[GROUP].claims
-    wait_until(lambda: token not in claims, "the end of the claims")
+    locks = cluster.nodes["n1"].groups[GROUP].locks
+    wait_until(lambda: token not in locks, "the end of the locks")
 
 
 def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(cluster):

@@ -28,6 +28,7 @@ from raftdjango.node.copies import taking
 from raftdjango.node.copies.given import keep
 from raftdjango.node.copies.taking import Taking
 from raftdjango.node.data_dir import why_it_ended
+from raftdjango.node.earlier_workers import SHARED_FILE
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.group import Group
 from raftdjango.node.peers.peer_pb2 import CopyPart, Join
@@ -295,11 +296,14 @@ def test_a_copy_asks_for_the_write_lock(tmp_path, monkeypatch, caplog, gives_way
     async def scenario(machines):
         await formed(machines, "n1", "n2")
         before = machines.nodes["n2"].groups[GROUP]
+        # Workers of earlier releases give way when they read in this file that they should.
+        shared = before._opened.group_dir / SHARED_FILE
+        shared.write_bytes(bytes(8))
         with closing(sqlite3.connect(before.database, isolation_level=None)) as shell:
             shell.execute("BEGIN IMMEDIATE")
             before.comparing.resync()
             await until(lambda: "keeps its write lock" in caplog.text)
-            await until(before._opened.right_of_way.waited_ms)
+            await until(lambda: any(shared.read_bytes()))
             if not gives_way:
                 await machines.stop("n2")
                 return

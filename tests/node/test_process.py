@@ -380,7 +380,7 @@ def test_a_signal_handler_that_uses_a_waiting_connection_does_not_hang(machine):
         assert make_table(client)
         read, client._stream._read = client._stream._read, interrupted
         with pytest.raises(OperationalError, match="signal handler"):
-            client.lease_keys("note", 1, timeout_s=PATIENCE_S)
+            client.refresh(timeout_s=PATIENCE_S)
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert len(errors) == 2

@@ -19,6 +19,8 @@ from raftdjango.writeset import (
     MalformedCommand,
     Operation,
     Pins,
+    Restore,
+    Stage,
     Statement,
     Table,
     Update,
@@ -27,7 +29,7 @@ from raftdjango.writeset import (
     encode_command,
 )
 from raftdjango.writeset import claims as module
-from raftdjango.writeset.claims import decode_claims, encode_claims, is_write_set, place_of, written
+from raftdjango.writeset.claims import decode_claims, encode_claims, is_write, place_of, written
 
 SEATS = Table("seat", ("id", "room", "row", "taken"), (0,))
 PAIRS = Table("pair", ("note", "b", "a"), (2, 1))
@@ -102,10 +104,16 @@ def test_what_is_no_write_set_writes_no_rows() -> None:
     for body in (Barrier(), KeyLease("seat", 16)):
         other = encode_command(Command(b"id", 0, body))
         assert written(other, {"seat": [KEY]}) == []
-        assert not is_write_set(other)
-    assert is_write_set(command(Delete(SEATS, (1,), BEFORE)))
-    assert is_write_set(b"\xff\xff")
-    assert is_write_set(b"x" * 5000)
+
+
+@pytest.mark.parametrize("expires_at_ms", [0, 1, 2**62])
+@pytest.mark.parametrize("proposal_id", [b"i", b"\xff" * 64])
+def test_writes_are_known_by_their_first_bytes(proposal_id: bytes, expires_at_ms: int) -> None:
+    writes = WriteSet(1, (Delete(SEATS, (1,), BEFORE),)), KeyLease("seat", 16), Restore(b"d" * 32)
+    for body in (*writes, Barrier(), Stage(0, ((1, "a"),))):
+        encoded = encode_command(Command(proposal_id, expires_at_ms, body))
+        assert is_write(encoded) == (body in writes)
+    assert is_write(b"\xff\xff")
 
 
 def test_claims_travel_in_their_order() -> None:

@@ -1,0 +1,194 @@
+"""The table of row locks serves requests in their order, and some transaction can always go on."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftdjango.write_lock.rows import Answer, RowLocks
+from raftdjango.writeset import (
+    Barrier,
+    BlindUpdate,
+    Claim,
+    Command,
+    Pins,
+    Statement,
+    Table,
+    Wanted,
+    WriteSet,
+    encode_command,
+)
+from raftdjango.writeset.claims import Place, place_of
+
+NOTES = Table("note", ("id", "text"), (0,))
+A, B, C, D = (place_of(Claim("note", (), (key,))) for key in range(4))
+GRANTED, WAITING, REFUSED = (Answer.GRANTED, ()), (Answer.WAITING, ()), (Answer.REFUSED, ())
+
+
+def update(*keys: int) -> bytes:
+    body = WriteSet(1, (BlindUpdate(NOTES, tuple((key,) for key in keys), ((1, "new"),)),))
+    return encode_command(Command(b"w", 0, body))
+
+
+@pytest.fixture
+def table() -> RowLocks:
+    return RowLocks()
+
+
+def end(table: RowLocks, token: bytes) -> list[bytes]:
+    """End a transaction, and return those that go on."""
+    table.end(token)
+    return table.grant_next()
+
+
+def test_those_that_do_not_meet_are_granted_side_by_side(table: RowLocks) -> None:
+    assert table.ask(b"1", [A, B]) == table.ask(b"2", [C]) == GRANTED
+    assert (len(table), table.rows_asked) == (3, 0)
+
+
+def test_first_come_first_served(table: RowLocks) -> None:
+    table.ask(b"1", [A])
+    assert table.ask(b"2", [A, B]) == WAITING
+    assert table.ask(b"3", [B]) == WAITING, "an earlier one waits for it as well"
+    assert table.ask(b"4", [C]) == GRANTED
+    assert end(table, b"1") == [b"2"]
+    assert end(table, b"2") == [b"3"]
+
+
+def test_a_transaction_that_has_rows_is_not_behind_those_that_wait_for_it(table: RowLocks) -> None:
+    table.ask(b"1", [A])
+    table.ask(b"2", [A])
+    table.ask(b"3", [A, B])
+    assert table.ask(b"1", [B]) == GRANTED
+    assert end(table, b"1") == [b"2"]
+    assert end(table, b"2") == [b"3"]
+
+
+def test_who_is_overtaken_waits_for_the_one_that_overtook_it(table: RowLocks) -> None:
+    """Even when the one between them is gone."""
+    table.ask(b"1", [A])
+    table.ask(b"2", [B])
+    table.ask(b"2", [A])
+    table.ask(b"3", [B, C])
+    assert table.ask(b"1", [C]) == GRANTED
+    assert end(table, b"2") == []
+    assert end(table, b"1") == [b"3"]
+
+
+def test_a_circle_is_refused_over_any_number_of_steps(table: RowLocks) -> None:
+    tokens = [bytes([number]) for number in range(4)]
+    for token, place in zip(tokens, (A, B, C, D), strict=True):
+        assert table.ask(token, [place]) == GRANTED
+    for token, place in zip(tokens, (B, C, D), strict=False):
+        assert table.ask(token, [place]) == WAITING
+    assert table.ask(tokens[3], [A]) == REFUSED
+    assert table.has_any(tokens[3]), "what it has stays"
+    assert end(table, tokens[3]) == [tokens[2]]
+
+
+def test_a_transaction_that_gives_up_keeps_what_it_has(table: RowLocks) -> None:
+    table.ask(b"1", [A])
+    table.ask(b"2", [B])
+    table.ask(b"2", [A, C])
+    table.ask(b"3", [C])
+    table.ask(b"4", [B])
+    table.give_up(b"2")
+    assert table.grant_next() == [b"3"]
+    assert end(table, b"2") == [b"4"]
+
+
+def test_nowait_has_all_or_nothing_and_skip_what_is_free(table: RowLocks) -> None:
+    table.ask(b"1", [A])
+    table.ask(b"2", [A, B])
+    assert table.ask(b"3", [A, B, C], Wanted.NOWAIT) == (Answer.REFUSED, (0, 1))
+    assert len(table) == 1
+    assert table.ask(b"3", [A, B, C], Wanted.SKIP) == (Answer.GRANTED, (0, 1))
+    assert table.ask(b"4", [C], Wanted.SKIP) == (Answer.GRANTED, (0,))
+    assert table.ask(b"4", [C], Wanted.NOWAIT) == (Answer.REFUSED, (0,))
+    assert table.ask(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
+        "who wants B waits for this transaction"
+    )
+
+
+def test_what_transactions_had_before_is_theirs_unless_others_have_it(table: RowLocks) -> None:
+    table.ask(b"2", [A])
+    table.ask(b"3", [A, B])
+    table.keep(b"1", [A, B])
+    assert end(table, b"2") == []
+    assert end(table, b"1") == [b"3"]
+
+
+def test_a_write_meets_the_rows_of_others_and_a_statement_meets_every_holder(
+    table: RowLocks,
+) -> None:
+    table.ask(b"1", [A])
+    table.ask(b"2", [B, C])
+    assert table.in_the_way(b"1", update(5, 0, 2)) == [C]
+    assert table.in_the_way(b"w", encode_command(Command(b"w", 0, Barrier()))) == []
+    pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
+    ddl = WriteSet(1, (Statement("CREATE TABLE x (y)", (), pins),))
+    assert table.in_the_way(b"w", encode_command(Command(b"w", 0, ddl))) == [A, B]
+
+
+# -- all sequences ---------------------------------------------------------------------------------
+
+TOKENS = st.sampled_from([b"1", b"2", b"3", b"4", b"5"])
+ROWS = st.lists(st.sampled_from([A, B, C, D]), max_size=3, unique=True)
+STEPS = st.lists(
+    st.tuples(st.just("ask"), TOKENS, ROWS, st.sampled_from(Wanted))
+    | st.tuples(st.sampled_from(["end", "give up"]), TOKENS),
+    max_size=40,
+)
+
+
+class Model:
+    """It knows what transactions were told, and fails where that contradicts itself."""
+
+    def __init__(self) -> None:
+        self.table = RowLocks()
+        self.has: dict[bytes, set[Place]] = {}
+        self.asked: dict[bytes, list[Place]] = {}
+
+    def step(self, what: str, token: bytes, *arguments: Any) -> None:
+        if what == "ask" and token not in self.asked:
+            self.ask(token, *arguments)
+        elif what == "end":
+            self.table.end(token)
+            self.has.pop(token, None)
+            self.asked.pop(token, None)
+        elif what == "give up":
+            self.table.give_up(token)
+            self.asked.pop(token, None)
+        for other in self.table.grant_next():
+            self.granted(other, self.asked.pop(other))
+
+    def ask(self, token: bytes, rows: list[Place], wanted: Wanted) -> None:
+        answer, taken = self.table.ask(token, rows, wanted)
+        if answer is Answer.WAITING:
+            assert wanted is Wanted.WAIT
+            self.asked[token] = rows
+        elif answer is Answer.GRANTED:
+            left = [row for position, row in enumerate(rows) if position not in taken]
+            self.granted(token, left)
+
+    def granted(self, token: bytes, rows: Any) -> None:
+        assert all(theirs.isdisjoint(rows) for other, theirs in self.has.items() if other != token)
+        self.has.setdefault(token, set()).update(rows)
+
+
+@settings(max_examples=500)
+@given(STEPS)
+def test_no_two_have_the_same_and_all_that_wait_come_to_their_turn(steps: list[Any]) -> None:
+    model = Model()
+    for step in steps:
+        model.step(*step)
+    while model.asked:
+        able = [token for token in model.has if token not in model.asked and model.has[token]]
+        assert able, "all that have something wait"
+        model.step("end", able[0])
+    for token in list(model.has):
+        model.step("end", token)
+    assert vars(model.table) == vars(RowLocks())

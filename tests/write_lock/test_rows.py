@@ -1,0 +1,161 @@
+"""Row locks between nodes, and how they meet the write lock."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.node.peers.peer_pb2 import Turn
+from raftdjango.write_lock import leader, node
+from raftdjango.write_lock.leader import ROWS_LIMIT_S
+from raftdjango.write_lock.node import REPEAT_S
+from tests.node.nodes import asking
+from tests.write_lock.world import SENT_BACK, deleting
+
+
+def test_only_writes_of_locked_rows_wait(world, n1, n2, n3):
+    assert n2.take(b"one", 1)
+    assert n1.take(b"two", 2)
+    n3.write(b"held")
+    n3.write(b"free", deleting(5))
+    assert world.log == [b"free"]
+    n2.write(b"one")
+    assert world.log == [b"free", b"one", b"held"]
+
+
+def test_the_next_holder_of_a_row_sees_the_writes_before_it(world, n2, n3):
+    n2.take(b"first", 1)
+    n3.take(b"second", 1)
+    n3.write(b"w")
+    n3.applies = False
+    n2.write(b"first")
+    assert not n3.has(b"second")
+    assert n3.take(b"writing", 2, at_once=True), "its own transaction keeps the applier waiting"
+    n3.applies = True
+    world.settle()
+    assert n3.told[b"second"].index == 2
+
+
+def test_nowait_and_skip_say_at_once_what_is_taken(n2, n3):
+    n2.take(b"one", 1)
+    assert not n3.take(b"two", 3, 1, wanted=Turn.NOWAIT)
+    assert (n3.told[b"two"].taken, b"two" in n3.locks) == ([1], False)
+    assert n3.take(b"two", 3, 1, wanted=Turn.SKIP)
+    assert n3.told[b"two"].taken == [1]
+
+
+def test_of_two_that_wait_for_each_other_the_second_is_refused(n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", 2)
+    n2.take(b"one", 2)
+    n3.take(b"two", 1)
+    assert (n2.told, n3.told[b"two"].begun) == ({}, False)
+    n3.end(b"two")
+    assert n2.has(b"one")
+
+
+def test_who_gives_up_keeps_the_rows_that_it_has(world, n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", 2)
+    n3.take(b"two", 1, timeout_s=0.5)
+    world.pass_time(0.6)
+    assert not n3.told[b"two"].begun
+    n2.end(b"one")
+    assert (n2.take(b"three", 1), n2.take(b"four", 2)) == (True, False)
+
+
+def test_rows_end_some_time_after_the_latest_was_locked(world, n2, n3):
+    n2.take(b"one", 1)
+    world.pass_time(2)
+    n2.take(b"one", 2)
+    n3.take(b"two", 1)
+    world.pass_time(ROWS_LIMIT_S - 0.1)
+    assert not n3.has(b"two")
+    world.pass_time(0.2)
+    assert (n3.has(b"two"), world.keeper.timed_out) == (True, 1)
+
+
+def test_rows_are_named_once_however_long_they_are_waited_for(world, n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", *range(100))
+    said = []
+    world.carry = lambda sender, to, item: said.append(item) or item
+    world.pass_time(3)
+    assert {item.kind for item in said} == {Turn.HOLD, Turn.WAITING}
+
+
+def test_a_holder_that_yields_keeps_its_rows(world, n2, n3):
+    n2.take(b"first")
+    n2.take(b"first", 1)
+    n3.take(b"second")
+    n2.end(b"first", keep_rows=True)
+    assert (n3.has(b"second"), n3.take(b"second", 1, wanted=Turn.NOWAIT)) == (True, False)
+
+
+def test_a_writer_of_a_locked_row_waits_without_the_write_lock(world, n2, n3):
+    n2.take(b"row", 1)
+    n3.take(b"writer")
+    n3.write(b"writer")
+    assert n3.ends == {b"writer": SENT_BACK}
+    assert not n3.take(b"writer")
+    assert n2.take(b"row")
+    n2.write(b"row")
+    assert n3.has(b"writer")
+    n3.write(b"writer")
+    assert (world.log, len(world.keeper)) == ([b"row", b"writer"], 0)
+
+
+def test_of_two_that_write_each_others_rows_the_second_passes(world, n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", 2)
+    n2.take(b"one")
+    n2.write(b"one", deleting(2))
+    n2.take(b"one")
+    n3.take(b"two")
+    n3.write(b"two", deleting(1))
+    assert (world.log, n2.has(b"one")) == ([b"two"], True)
+
+
+def test_while_only_holders_lock_rows_they_need_no_answer(world, n2):
+    n2.take(b"t")
+    n2.told.clear()
+    n2.ask(asking(b"t", 1))
+    assert n2.has(b"t")
+    world.settle()
+    assert len(world.keeper.rows) == 1
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"])
+def test_a_holder_is_not_given_a_row_that_another_has_locked_since_its_grant(world, n3, name):
+    holder = world.nodes[name]
+    holder.take(b"holder")
+    assert n3.take(b"other", 1, wanted=Turn.SKIP)
+    holder.take(b"holder", 1, 2, wanted=Turn.SKIP)
+    assert (n3.told[b"other"].taken, holder.told[b"holder"].taken) == ([], [0])
+    assert not holder.locks.keep(b"holder").wanted
+
+
+@pytest.mark.parametrize("lost", [None, Turn.WANTED, Turn.READY])
+def test_no_other_is_given_a_row_of_which_the_holders_word_is_on_its_way(world, n2, n3, lost):
+    n2.take(b"holder")
+    n2.told.clear()
+    n3.ask(asking(b"other", 1, wanted=Turn.SKIP))
+    n2.ask(asking(b"holder", 1, wanted=Turn.SKIP))
+    world.carry = lambda sender, to, item: None if item.kind == lost else item
+    world.settle()
+    world.silence()
+    world.pass_time(2 * REPEAT_S)
+    assert (n2.told[b"holder"].taken, n3.told[b"other"].taken) == ([], [0])
+
+
+def test_more_rows_than_there_is_room_for_are_not_locked(world, n2, n3, monkeypatch):
+    monkeypatch.setattr(leader, "LOCKED_ROWS_MAX", 3)
+    monkeypatch.setattr(leader, "LOCKED_ROWS_TOTAL_MAX", 5)
+    n3.take(b"holder")
+    n3.take(b"holder", *range(10, 20))
+    assert not n2.take(b"one", 1, 2, 3, 4)
+    assert n2.take(b"two", 1, 2, 3)
+    assert not n2.take(b"three", 4, 5, 6)
+    assert not n2.take(b"four", 7, rows=b"\xc1 no rows")
+    monkeypatch.setattr(node, "LOCK_BYTES_MAX", 5)
+    assert not n2.take(b"five", 8)
+    assert (len(n2.told), len(world.keeper), len(world.keeper.rows)) == (5, 2, 3)

@@ -58,6 +58,7 @@ class HeldLock:
         self.lost = False
         """Whether it is known that others may have the lock."""
         self._place = 0
+        self._let_pass: set[tuple[int, int]] = set()
 
     # -- what the holder may use ---------------------------------------------------------------
 
@@ -138,8 +139,10 @@ class HeldLock:
         asked_at = time.monotonic()
         with transaction.atomic(using=self.using):
             self._locked_now_ms()
-            # After a long wait, the holder's renewal may be behind this transaction in the queue.
-            if 1000 * (time.monotonic() - asked_at) > place.lease_ms / RENEWALS:
+            # After a long wait, the holder's renewal may be behind this transaction in the queue: let it pass once.
+            has_waited = 1000 * (time.monotonic() - asked_at) > place.lease_ms / RENEWALS
+            if has_waited and (place.pk, place.renewed_ms) not in self._let_pass:
+                self._let_pass.add((place.pk, place.renewed_ms))
                 return False
             # If it was renewed meanwhile, this deletes nothing.
             deleted, _ = self._places().filter(pk=place.pk, renewed_ms=place.renewed_ms).delete()

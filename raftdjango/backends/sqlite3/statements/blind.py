@@ -281,6 +281,8 @@ def _keys(quoted: Quoted, parameters: Sequence[Any]) -> tuple[Row, ...] | None:
     values = storage_row(parameters)
     if quoted.source.key[0] in quoted.numeric:
         values = tuple([numbers_in((key,), (0,))[0] for key in values])
+    elif len(set(map(type, values))) > 1:
+        return None  # In a text column, 1 and "1" name one row.
     keys = dict.fromkeys(values)
     if None in keys:
         return None  # `= NULL` is true for no row; the applier would have to know.

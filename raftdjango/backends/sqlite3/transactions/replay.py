@@ -44,9 +44,13 @@ WOULD_HAVE_WAITED = (
     'With transaction_mode "IMMEDIATE" in the database\'s OPTIONS, or inside '
     'raftdjango.transaction.transaction_mode("IMMEDIATE"), the other transaction would have waited.'
 )
-LOST_THE_LOCK = (
-    'Though "IMMEDIATE", this transaction was without the write lock for a while: it was idle for longer than '
-    "OPTIONS['timeout'], wrote to databases against their order, or the leader or the raftnode was away."
+YIELDED = (
+    'Though "IMMEDIATE", this transaction had yielded the write lock: it was idle for longer than '
+    "OPTIONS['timeout'] or busy for longer than 30 s, or it waited for rows or for another database."
+)
+OUTAGE = (
+    "This transaction was without the write lock for a while, because the leader or the raftnode was away or "
+    'this process stood still. Otherwise the mode "IMMEDIATE" has the other transaction wait.'
 )
 
 
@@ -63,7 +67,8 @@ def replay(
     if conflict is None and keys_taken_in is not None:
         conflict = _key_taken(keys_taken_in)
     if conflict is not None:
-        advice = LOST_THE_LOCK if block.mode.name == IMMEDIATE else WOULD_HAVE_WAITED
+        advice = YIELDED if block.mode.name == IMMEDIATE else WOULD_HAVE_WAITED
+        advice = OUTAGE if block.met_outage else advice
         conflict.args = (f"{conflict} Nothing was written; run it again. {advice}",)
         conflict.log_index, conflict.stale_read = snapshot.index, True
     return conflict

@@ -89,6 +89,10 @@ class Block:
     """The statement outside of transactions.  Its code is told nothing before the commit."""
     failure: sqlite3.Error | None = None
     """What that statement raises once the rows before its error are committed."""
+    is_ending: bool = False
+    """Whether its commit or rollback has begun.  If a signal handler breaks that off, it is never committed again."""
+    met_outage: bool = False
+    """Whether it was without the lock because the leader or the raftnode was away."""
     was_in_pieces: bool = False
     """Whether it was proposed in pieces already.  After its replay it travels whole, under the lock."""
     local_wait_s: float = 0.0
@@ -143,7 +147,8 @@ class Transaction:
         self.block, self.is_open = self._new_block(replication.mode(mode_name)), True
         try:
             if self.block.mode.name == modes.IMMEDIATE:
-                self.block.locks_to_read = self.lock.take(self.block.mode, optional=True)
+                self.block.met_outage = not self.lock.take(self.block.mode, optional=True)
+                self.block.locks_to_read = not self.block.met_outage
             self.local.open_to_read()
             self.block.is_intact = True
         except BaseException:
@@ -156,7 +161,7 @@ class Transaction:
     def _ensure_begun(self) -> None:
         """With autocommit switched off, a transaction begins with its first statement."""
         self.check()
-        if not self.is_open:
+        if not self.is_open or self.block.is_ending:
             self.begin()
 
     # -- lock -----------------------------------------------------------------------------------
@@ -193,6 +198,8 @@ class Transaction:
         try:
             if self.lock.take(self.block.mode, optional=optional):
                 self._close_local()
+            else:
+                self.block.met_outage = True
         except ClusterUnavailable as error:
             if not optional:
                 self.abort(error)
@@ -224,7 +231,9 @@ class Transaction:
 
     def _reserve_keys(self) -> None:
         hold = self.lock.hold
-        if hold is not None and not hold.is_lost and self.block.alone is None:
+        if hold is not None and hold.is_lost:
+            self.block.met_outage = True
+        elif hold is not None and self.block.alone is None:
             self.block.keys.reserve(self.replication.client, hold.token)
 
     def _yield_in_statement(self) -> None:
@@ -353,6 +362,7 @@ class Transaction:
         if not (self.replication.in_djangos_own_block() and statement.sql.startswith("DELETE")):
             return False
         self._prepare(needs_lock=True)
+        self.follow_schema()
         condition = unexecuted.large_delete(self.replication, statement)
         if condition is not None:
             self._remember(statement)
@@ -424,8 +434,9 @@ class Transaction:
         """Commit the transaction; after that it is over, committed or not."""
         self.check()
         block, attempts = self.block, 0
+        is_due, block.is_ending = self.is_open and block.writes and not block.is_ending, True
         try:
-            while self.is_open and block.writes:
+            while is_due:
                 try:
                     beaten = self._propose(block)
                 except LockedOut:
@@ -435,6 +446,7 @@ class Transaction:
                     )  # The leader grants it once the rows are free.
                     continue
                 attempts += 1
+                block.met_outage = True
                 if beaten is None:
                     return
                 if attempts == commit.ATTEMPTS_MAX:
@@ -474,9 +486,10 @@ class Transaction:
     @_owners
     def roll_back(self) -> None:
         """End the transaction, and forget what has aborted it."""
-        self.is_open, self.aborted = False, None
+        self.block.is_ending = True
         if not self._is_forgotten:  # A signal handler may have closed the connection.
             self._end_with(None)
+        self.is_open, self.aborted = False, None
         self.block = self._new_block(Mode())
         self.replication.nested.reset()
 

@@ -156,10 +156,10 @@ class WriteLock:
 
     def end(self) -> None:
         """Give all locks back."""
-        token = self.token
+        self._drop_hold()
+        if self.token:
+            self._replication.client.unlock(self.token)
         self.forget()
-        if token:
-            self._replication.client.unlock(token)
 
     def forget(self) -> None:
         """The locks have ended by themselves: with the proposal, or with the connection."""

@@ -1,108 +1,156 @@
-"""What tests of blocks share: others that come between, and the watchdog at a chosen moment."""
+"""What tests of transactions share: others that come between, and a write lock that goes at a chosen moment."""
 
 from __future__ import annotations
 
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 from django.db import IntegrityError, connection, transaction
-from django.test import TransactionTestCase
 
-from raftdjango.client import proposal_ids
-from raftdjango.writeset import Barrier, Command, encode_command
 from tests.backend.helpers import elsewhere
 from tests.backend.models import Account
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from concurrent.futures import Future
+
+INSERT = "INSERT INTO backend_account (name, balance) VALUES (%s, 0)"
+
+
+def has_lock() -> bool:
+    return bool(connection.replication.has_write_lock)
+
+
+def give_way() -> None:
+    """Have the open transaction yield the write lock, as the watchdog does."""
+    connection.replication.transaction.give_way()
+
+
+def lose_lock() -> None:
+    """Have the leader end all locks of the open transaction, without a warning."""
+    connection.replication.client.unlock(connection.replication.transaction.lock.token)
+
+
+def meanwhile(function: Callable[[], Any]) -> Any:
+    """Yield the write lock, and run the function on other connections."""
+    give_way()
+    return elsewhere(function)
+
+
+@contextmanager
+def overtaken(function: Callable[[], Any]) -> Iterator[None]:
+    """The next proposal loses its locks on its way, and the function runs on other connections before it."""
+    client = connection.replication.client
+    propose, left = client.propose, [function]
+
+    def late(*args: Any, **kwargs: Any) -> Any:
+        if left:
+            lose_lock()
+            elsewhere(left.pop())
+        return propose(*args, **kwargs)
+
+    with mock.patch.object(client, "propose", late):
+        yield
+    assert not left, "nothing was proposed"
 
 
 @contextmanager
 def given_way_at(part: str, *, skip: int = 0) -> Iterator[list[str]]:
-    """The watchdog steps in, once, while a statement with `part` in its SQL is executed."""
-    left = skip
-    local = connection.replication.transaction
-    driver = connection.connection
+    """Another thread has the transaction yield, once, while a statement with `part` in its SQL is executed."""
+    own, driver = connection.replication.transaction, connection.connection
+    watchdog = threading.Thread(target=own.give_way)
+    seen: list[str] = []
     met: list[str] = []
-    armed = False
-    watchdog = threading.Thread(target=local._give_way)
 
     def began(sql: str) -> None:
-        nonlocal armed, left
-        if part in sql and not met:
-            left -= 1
-            if left < 0:
-                met.append(sql)
-                armed = True
+        if part in sql and not met and own.lock.hold is not None:
+            (seen if len(seen) < skip else met).append(sql)
 
-    def step() -> int:
-        nonlocal armed
-        if not armed:
-            return 0
-        armed = False
-        watchdog.start()
-        while not local._taken_away:
-            assert watchdog.is_alive()
-        return int(local._interruptible)  # what interrupt() does, which the watchdog is calling now
+    def step() -> None:
+        if met and watchdog.ident is None:
+            watchdog.start()
+            watchdog.join(1)  # It may wait for this very statement.
 
-    def over() -> None:
-        if watchdog.ident is not None:
-            watchdog.join(60)
-            assert not watchdog.is_alive()
-
-    def unwatch() -> None:
-        over()  # As the real one does: or the interrupt might meet the rollback that follows.
-        type(write_lock).unwatch(write_lock)
-
-    write_lock = local.write_lock
-    write_lock.unwatch = unwatch
     driver.set_trace_callback(began)
     driver.set_progress_handler(step, 1)
     try:
         yield met
     finally:
-        over()
-        del write_lock.unwatch
         driver.set_trace_callback(None)
         driver.set_progress_handler(None, 1)
+        if watchdog.ident is not None:
+            watchdog.join(60)
+            assert not watchdog.is_alive()
 
 
 @contextmanager
-def refreshing(meanwhile: Callable[[], Any] = lambda: None) -> Iterator[list[int]]:
-    """As a node does it, by an empty entry; before it comes what others did `meanwhile`."""
-    client = connection.replication.client
-    refresh = client.refresh
-    refreshed: list[int] = []
-
-    def by_entry(*, timeout_s: float) -> int:
-        client.refresh = refresh
-        elsewhere(meanwhile)
-        command = Command(proposal_ids.next(), client.cluster_time_ms() + 60_000, Barrier())
-        client.consensus.propose(encode_command(command), None)
-        refreshed.append(refresh(timeout_s=timeout_s))
-        client.refresh = by_entry
-        return refreshed[-1]
-
-    client.refresh = by_entry
-    try:
-        yield refreshed
-    finally:
-        client.__dict__.pop("refresh", None)
+def beside(function: Callable[[], Any]) -> Iterator[Future[Any]]:
+    """Run the function in another thread, and wait for it at the end."""
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(elsewhere, function)
+        yield future
+        future.result()
 
 
-def lock_to_write() -> None:
-    """Have the open block execute what it writes from here on, with the write lock."""
-    connection.replication.transaction.start_writing()
+@contextmanager
+def kept_open(
+    first: Callable[[], Any], last: Callable[[Any], Any] = id
+) -> Iterator[Callable[[], None]]:
+    """Another thread's block calls `first`, waits until it is told to go on, and gives the result to `last`."""
+    has_begun, go_on = threading.Event(), threading.Event()
+
+    def block() -> None:
+        with transaction.atomic():
+            result = first()
+            has_begun.set()
+            assert go_on.wait(60)
+            last(result)
+
+    with beside(block) as future:
+        try:
+            until(lambda: has_begun.is_set() or future.done())
+            yield go_on.set
+        finally:
+            go_on.set()
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+def until_wanted() -> None:
+    """Wait until another transaction waits for the write lock of this one."""
+    client, token = connection.replication.client, connection.replication.transaction.lock.token
+    until(lambda: client.keep(token).wanted)
+
+
+def keeper() -> Any:
+    """The leader's table of locks."""
+    return connection.replication.client.consensus.leader.locks.keeper
 
 
 def names() -> list[str]:
     return list(Account.objects.order_by("name").values_list("name", flat=True))
 
 
+def balance(name: str = "ada") -> int:
+    return Account.objects.get(name=name).balance
+
+
+def create(name: str) -> Account:
+    return Account.objects.create(name=name)
+
+
 def change_elsewhere(**values: object) -> None:
-    elsewhere(lambda: Account.objects.filter(name="ada").update(**values))
+    meanwhile(lambda: Account.objects.filter(name="ada").update(**values))
 
 
 def fails(function: Callable[[], Any], match: str = "constraint failed") -> None:
@@ -111,21 +159,28 @@ def fails(function: Callable[[], Any], match: str = "constraint failed") -> None
         function()
 
 
-def create(name: str) -> Account:
-    return Account.objects.create(name=name)
-
-
-INSERT = "INSERT INTO backend_account (name, balance) VALUES (%s, 0)"
-
-
 def many(sql: str, *params: Any) -> None:
-    """The statement once for each set of parameters."""
+    """Execute the statement once for each set of parameters."""
     with connection.cursor() as cursor:
         cursor.executemany(sql, params)
 
 
-class Refreshed(TransactionTestCase):
-    """No other connection writes; but to know that takes an entry."""
+def lock_to_write() -> None:
+    """Have the open block take the cluster's write lock, and SQLite's own."""
+    connection.replication.transaction.take_lock()
+    connection.replication.transaction.start_writing()
 
-    def setUp(self) -> None:
-        self.enterContext(refreshing())
+
+@contextmanager
+def refreshing(function: Callable[[], Any]) -> Iterator[None]:
+    """Run the function on other connections before the next wait for a fresh view."""
+    client = connection.replication.client
+    refresh, left = client.refresh, [function]
+
+    def late(*, timeout_s: float) -> Any:
+        if left:
+            elsewhere(left.pop())
+        return refresh(timeout_s=timeout_s)
+
+    with mock.patch.object(client, "refresh", late):
+        yield

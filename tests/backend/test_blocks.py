@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, OperationalError, connection, transaction
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3.transactions.block import State
-from raftdjango.exceptions import TransactionConflict
+from raftdjango.exceptions import TransactionConflict, TransactionTooLarge
 from tests.backend.block_support import (
+    balance,
     change_elsewhere,
+    create,
+    fails,
+    keeper,
     names,
 )
-from tests.backend.helpers import applied_index, elsewhere, entries, kinds, only, raw
+from tests.backend.helpers import applied_index, elsewhere, entries, kinds, raw
 from tests.backend.models import Account, Booking, Tag
-
-if TYPE_CHECKING:
-    pass
 
 
 class TestOneEntry(TransactionTestCase):
@@ -38,11 +38,6 @@ class TestOneEntry(TransactionTestCase):
         assert not found
         assert applied_index() == before
 
-    def test_a_block_that_only_reads_does_not_take_the_write_lock(self) -> None:
-        with transaction.atomic():
-            assert names() == []
-            elsewhere(lambda: Account.objects.create(name="bob"))
-
     def test_a_block_whose_changes_were_undone_proposes_nothing(self) -> None:
         with entries() as found, transaction.atomic():
             savepoint = connection.savepoint()
@@ -50,35 +45,47 @@ class TestOneEntry(TransactionTestCase):
             transaction.savepoint_rollback(savepoint)
         assert not found
 
-    def test_the_lock_is_not_held_while_proposing(self) -> None:
-        client = connection.replication.client
+    def test_a_signal_handler_cannot_write_during_a_commit_but_can_close(self) -> None:
+        ada, client = create("ada"), connection.replication.client
         propose = client.propose
-        states = []
 
-        def watch(*args: object, **kwargs: object) -> object:
-            states.append(
-                (connection.replication.transaction.state, connection.connection.in_transaction)
-            )
-            return propose(*args, **kwargs)
+        def interrupted(*arguments, **options):
+            assert not connection.connection.in_transaction, "the applier needs the file"
+            outcome = propose(*arguments, **options)
+            with pytest.raises(OperationalError, match="signal handler"):
+                Account.objects.filter(pk=ada.pk).update(balance=7)
+            connection.close()
+            return outcome
 
-        client.propose = watch
-        try:
-            with transaction.atomic():
-                Account.objects.create(name="ada")
-                Account.objects.create(name="bob")
-        finally:
-            del client.propose
-        assert states == [(State.IDLE, False)]
+        with mock.patch.object(client, "propose", interrupted), transaction.atomic():
+            create("bob")
+        assert (names(), balance()) == (["ada", "bob"], 0)
 
-    def test_an_update_that_wrote_what_was_there_is_a_validated_read(self) -> None:
-        Account.objects.create(name="ada", balance=1)
-        Account.objects.create(name="bob", balance=1)
-        with entries() as found, transaction.atomic():
-            Account.objects.filter(name="ada").update(balance=1)
-            Account.objects.filter(name="bob").update(balance=2)
-        ada, bob = only(found)
-        assert ada.changes == ()
-        assert len(bob.changes) == 1
+    def test_keys_of_ones_own_mix_with_those_of_sqlite(self) -> None:
+        with transaction.atomic(), connection.cursor() as cursor:
+            ada = create("ada")
+            Account.objects.create(pk=ada.pk + 1, name="bob")
+            assert create("carl").pk == ada.pk + 2
+            assert cursor.execute("SELECT last_insert_rowid()").fetchone() == (ada.pk + 2,)
+            assert connection.connection.execute(
+                "SELECT count(*) FROM backend_account"
+            ).fetchone() == (3,)
+
+    def test_errors_come_where_stock_sqlite_raises_them(self) -> None:
+        with pytest.raises(IntegrityError, match="FOREIGN KEY") as caught, transaction.atomic():
+            fails(lambda: create(None))
+            with pytest.raises(UnicodeEncodeError), transaction.atomic():
+                create("\ud800")
+            booking = Booking.objects.create(account_id=10**12)
+        assert booking.pk
+        assert not isinstance(caught.value, TransactionConflict)
+        assert not Booking.objects.exists()
+
+    def test_what_fails_before_it_is_sent_gives_the_lock_back(self) -> None:
+        with mock.patch.object(connection.replication.client, "transaction_bytes_max", 500):
+            with pytest.raises(TransactionTooLarge), transaction.atomic():
+                create("x" * 1000)
+        assert keeper().holder is None
 
     def test_set_autocommit_false(self) -> None:
         with entries() as found:
@@ -168,7 +175,7 @@ class TestSavepoints(TransactionTestCase):
             Tag.objects.create(slug="x")
             with pytest.raises(IntegrityError), transaction.atomic():
                 raw("INSERT INTO backend_account (name, balance) VALUES ('new', 0), ('ada', 0)")
-        assert kinds(*found) == ["Insert"] or kinds(*found) == ["BlindInsert"]
+        assert kinds(*found) == ["Insert"]
         assert names() == ["ada"]
 
 

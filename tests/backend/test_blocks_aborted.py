@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.transaction import TransactionManagementError
@@ -16,9 +14,6 @@ from tests.backend.block_support import (
 )
 from tests.backend.helpers import elsewhere, entries, kinds, raw
 from tests.backend.models import Account
-
-if TYPE_CHECKING:
-    pass
 
 
 class TestAborted(TransactionTestCase):

@@ -1,30 +1,35 @@
-"""Constraints that fail inside a block, where user code goes on: confirmed on a fresh view at commit."""
+"""Constraints fail inside a block and its code goes on.  They fail in the same way in its replay."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 from django.db import IntegrityError, connection, transaction
+from django.test import TransactionTestCase
 
-from raftdjango.exceptions import TransactionConflict
 from tests.backend.block_support import (
     INSERT,
-    Refreshed,
     create,
     fails,
+    give_way,
     many,
+    meanwhile,
     names,
-    refreshing,
 )
 from tests.backend.helpers import entries, kinds, raw
 from tests.backend.models import Account, Tag
 
-if TYPE_CHECKING:
-    pass
+
+class Replayed(TransactionTestCase):
+    """Every block yields before its commit, so it is replayed."""
+
+    def setUp(self) -> None:
+        commit = connection.commit
+        self.enterContext(mock.patch.object(connection, "commit", lambda: (give_way(), commit())))
 
 
-class TestConfirmed(Refreshed):
+class TestConfirmed(Replayed):
     """What failed because of the block's own rows is no conflict."""
 
     def test_row_of_the_same_block(self) -> None:
@@ -215,7 +220,7 @@ class TestConfirmed(Refreshed):
         assert names() == ["ada"]
 
 
-class TestForeignKeys(Refreshed):
+class TestForeignKeys(Replayed):
     """Checked at once, with actions of their own: journal and database must not do things twice."""
 
     def setUp(self) -> None:
@@ -271,7 +276,7 @@ class TestForeignKeys(Refreshed):
         assert raw("SELECT count(*) FROM child") == [(3,)]
 
 
-class TestSchema(Refreshed):
+class TestSchema(Replayed):
     """As in a migration that does more than one thing."""
 
     def setUp(self) -> None:
@@ -300,10 +305,8 @@ class TestSchema(Refreshed):
         assert raw("SELECT count(*) FROM fresh") == [(2,)]
 
     def test_schema_changed_by_others(self) -> None:
-        with (
-            refreshing(lambda: raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)")),
-            pytest.raises(TransactionConflict),
-            transaction.atomic(),
-        ):
+        with transaction.atomic():
             create("ada")
             fails(lambda: create("ada"))
+            meanwhile(lambda: raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)"))
+        assert names() == ["ada"]

@@ -1,4 +1,4 @@
-"""Constraints that failed inside a block on a view that was not fresh: the block is a conflict."""
+"""A constraint has failed inside a block.  If it does not fail in the replay, that is a conflict."""
 
 from __future__ import annotations
 
@@ -8,27 +8,13 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from tests.backend.block_support import (
-    INSERT,
-    Refreshed,
-    create,
-    fails,
-    given_way_at,
-    many,
-    names,
-    refreshing,
-)
-from tests.backend.helpers import far_key, raw
-from tests.backend.models import Account, Booking, Reading, Tag
+from raftdjango.exceptions import TransactionConflict
+from tests.backend.block_support import INSERT, create, fails, many, meanwhile, names
+from tests.backend.helpers import applied_index, far_key, raw
+from tests.backend.models import Account, Booking, Tag
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-
-def keep_snapshot():
-    """After a query, a block confirms its failures only at commit."""
-    Reading.objects.exists()
 
 
 class TestStale(TransactionTestCase):
@@ -37,20 +23,14 @@ class TestStale(TransactionTestCase):
     def setUp(self) -> None:
         create("ada")
 
-    def lost(self, meanwhile: Callable[[], Any], block: Callable[[], Any]) -> None:
-        before = set(Tag.objects.values_list("slug", flat=True))
-        with (
-            refreshing(meanwhile) as refreshed,
-            pytest.raises(
-                TransactionConflict, match=r"had read old data|came first|changed meanwhile"
-            ) as caught,
-            transaction.atomic(),
-        ):
-            keep_snapshot()
+    def lost(self, others: Callable[[], Any], block: Callable[[], Any]) -> None:
+        why = "had read old data|came first|changed meanwhile|has changed rows"
+        with pytest.raises(TransactionConflict, match=why) as caught, transaction.atomic():
             Tag.objects.create(slug="mine")
             block()
-        assert caught.value.log_index == refreshed[-1]
-        assert set(Tag.objects.values_list("slug", flat=True)) == before
+            meanwhile(others)
+        assert caught.value.log_index == applied_index()
+        assert not Tag.objects.exists()
         assert not connection.connection.in_transaction
 
     def test_the_row_is_gone(self) -> None:
@@ -70,11 +50,11 @@ class TestStale(TransactionTestCase):
     def test_a_block_conflicts_if_its_statement_now_fails_for_another_reason(self) -> None:
         key = far_key()
 
-        def meanwhile() -> None:
+        def others() -> None:
             Account.objects.filter(name="ada").delete()
             Account.objects.create(pk=key, name="eva")
 
-        self.lost(meanwhile, lambda: fails(lambda: Account.objects.create(pk=key, name="ada")))
+        self.lost(others, lambda: fails(lambda: Account.objects.create(pk=key, name="ada")))
 
     def test_the_block_could_not_have_written_its_own_row(self) -> None:
         """And has undone it itself, so that nothing of it is in the entry."""
@@ -136,61 +116,12 @@ class TestStale(TransactionTestCase):
             create("ada")
 
     def test_others_wrote_what_does_not_matter(self) -> None:
-        with refreshing(lambda: create("carl")), transaction.atomic():
-            keep_snapshot()
+        with transaction.atomic():
             fails(lambda: create("ada"))
             create("bob")
             fails(lambda: create("bob"))
+            meanwhile(lambda: create("carl"))
         assert names() == ["ada", "bob", "carl"]
-
-
-class TestLock(Refreshed):
-    """The repetition needs the write lock, and may lose it."""
-
-    def setUp(self) -> None:
-        super().setUp()
-        create("ada")
-
-    def test_taken_away_on_the_way(self) -> None:
-        """By the watchdog, at whatever the repetition executes: it begins once more."""
-        failing = "INSERT INTO backend_account VALUES (500, 'ada', 0)"
-        for part, skip in (("INSERT INTO backend_account", 1), ("UPDATE", 1), (failing, 1)):
-            with given_way_at(part, skip=skip) as met, transaction.atomic():
-                keep_snapshot()
-                create("bob")
-                raw("UPDATE backend_account SET balance = 3 WHERE name = 'bob'")
-                fails(lambda: raw(failing))
-            assert met, part
-            assert names() == ["ada", "bob"]
-            Account.objects.filter(name="bob").delete()
-
-    def test_a_block_fails_if_it_gets_no_lock_to_confirm_a_failure(self) -> None:
-        write_lock = connection.replication.transaction.write_lock
-
-        def taken() -> None:
-            write_lock._try_begin = lambda: False
-
-        with (
-            refreshing(taken),
-            pytest.raises(TransactionConflict, match="did not get the local database"),
-            transaction.atomic(),
-        ):
-            keep_snapshot()
-            create("bob")
-            fails(lambda: create("bob"))
-        del write_lock._try_begin
-        assert names() == ["ada"]
-
-    def test_a_block_fails_without_a_majority_to_confirm_a_failure(self) -> None:
-        def unreachable(*, timeout_s: float) -> int:
-            raise ClusterUnavailable("no majority")
-
-        with pytest.raises(ClusterUnavailable), transaction.atomic():
-            create("bob")
-            fails(lambda: create("bob"))
-            connection.replication.client.refresh = unreachable
-        assert not connection.connection.in_transaction
-        assert names() == ["ada"]
 
 
 class TestInsideATestCase(TestCase):

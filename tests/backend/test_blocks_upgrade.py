@@ -1,8 +1,9 @@
-"""Blocks that began by reading, when others have committed before their first write."""
+"""Deferred blocks that began by reading, when others have committed before their first write."""
 
 from __future__ import annotations
 
-import threading
+import sqlite3
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 import pytest
@@ -11,11 +12,14 @@ from django.db.models import F
 from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3.transactions import script
-from raftdjango.backends.sqlite3.transactions.block import State
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
+from raftdjango.transaction import transaction_mode
 from tests.backend.block_support import (
     change_elsewhere,
+    create,
+    give_way,
     names,
+    overtaken,
 )
 from tests.backend.helpers import applied_index, elsewhere, entries, far_key, raw
 from tests.backend.models import Account, Tag
@@ -28,6 +32,7 @@ class TestUpgrade(TransactionTestCase):
     """The first write finds that others have committed since the block began."""
 
     def setUp(self) -> None:
+        self.enterContext(transaction_mode("DEFERRED"))
         Account.objects.create(name="ada", balance=1)
         Account.objects.create(name="bob", balance=1)
 
@@ -50,57 +55,35 @@ class TestUpgrade(TransactionTestCase):
         assert caught.value.log_index == applied_index()
         assert Account.objects.get(name="ada").balance == 5
 
-    def test_after_a_stale_read_the_next_block_can_begin_with_the_lock(self) -> None:
-        connection.replication.begin_immediate_once()
-        with transaction.atomic():
-            assert connection.replication.transaction.state is State.WRITING
-        with transaction.atomic():
-            assert connection.replication.transaction.state is State.READING
-
-    def test_a_lock_that_is_not_to_be_had_loses_the_block(self) -> None:
-        """It has left its snapshot, and there is no other to go on with."""
-        holding, finished = threading.Event(), threading.Event()
-
-        def hold() -> None:
-            with transaction.atomic():
-                Account.objects.filter(name="ada").update(balance=7)
-                Account.objects.filter(name="ada").update(balance=8)
-                holding.set()
-                assert finished.wait(60)
-                transaction.set_rollback(True)
-
-        holder = threading.Thread(target=elsewhere, args=(hold,))
-        with pytest.raises(TransactionConflict, match="write lock") as caught, transaction.atomic():
-            assert Account.objects.count() == 2
-            holder.start()
-            assert holding.wait(60)
-            connection.connection.execute("PRAGMA busy_timeout = 10")
-            for _ in range(2):
-                try:
+    def test_a_file_that_another_program_has_locked_loses_the_block(self) -> None:
+        with closing(sqlite3.connect(connection.settings_dict["NAME"])) as program:
+            program.execute("BEGIN IMMEDIATE")
+            with (
+                pytest.raises(TransactionConflict, match="own write lock") as caught,
+                transaction.atomic(),
+            ):
+                assert Account.objects.count() == 2
+                connection.replication.transaction.lock.timeout_s = 0.01
+                with pytest.raises(TransactionConflict):
                     raw("UPDATE backend_account SET balance = 9")
-                except TransactionConflict:
-                    finished.set()
-                    holder.join(60)
         assert not caught.value.stale_read
-        connection.close()
         assert Account.objects.get(name="ada").balance == 1
 
     def test_schema_changed_between_looking_and_locking(self) -> None:
-        write_lock = connection.replication.transaction.write_lock
-        acquire = write_lock._acquire
+        client = connection.replication.client
 
-        def late() -> None:
-            del write_lock._acquire
+        def late(*args: object, **kwargs: object) -> object:
+            del client.lock
             elsewhere(lambda: raw("ALTER TABLE backend_tag ADD COLUMN late DEFAULT 5"))
-            acquire()
+            return client.lock(*args, **kwargs)
 
         with transaction.atomic():
             Tag.objects.create(slug="first")
-        write_lock._acquire = late
+        client.lock = late
+        self.addCleanup(raw, "ALTER TABLE backend_tag DROP COLUMN late")
         with entries() as found:
-            raw("INSERT INTO backend_tag (slug, late) VALUES ('x', 6)")
+            raw("INSERT INTO backend_tag (slug, late) VALUES ('x', abs(6))")
         assert found[-1].operations[-1].row == ("x", 6)
-        raw("ALTER TABLE backend_tag DROP COLUMN late")
 
     def test_savepoints_are_opened_again(self) -> None:
         with transaction.atomic():
@@ -148,20 +131,19 @@ class TestUpgrade(TransactionTestCase):
         assert "carl" in names()
 
     def test_no_other_transaction_is_blamed_for_chance(self) -> None:
-        with pytest.raises(TransactionConflict, match="each time it runs"), transaction.atomic():
+        with pytest.raises(TransactionConflict, match="each time"), transaction.atomic():
             Account.objects.create(name="carl")
             raw("SELECT random() FROM backend_account")
-            elsewhere(connection.replication.transaction._give_way)
+            give_way()
 
     def test_a_block_that_did_too_much_to_be_taken_up_again_loses_nothing_in_silence(self) -> None:
         """Its writes are gone with its transaction, also where no other block has committed."""
-        local = connection.replication.transaction
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(script, "STEPS_MAX", 3)
             with pytest.raises(TransactionConflict, match="too many"), transaction.atomic():
                 for number in range(5):
                     Account.objects.create(name=f"new{number}")
-                elsewhere(local._give_way)
+                give_way()
         assert names() == ["ada", "bob"]
 
     def test_a_lock_held_by_another_local_transaction_is_no_change(self) -> None:
@@ -182,19 +164,13 @@ class TestUpgrade(TransactionTestCase):
         assert Account.objects.get(name="ada").balance == 2
 
     def beaten(self, read: Callable[[], object]) -> None:
-        """A block that reads, and whose row another one changes while the entry is on its way."""
-        client = connection.replication.client
-        propose = client.propose
-
-        def late(*args: object, **kwargs: object) -> object:
-            client.propose = propose
-            change_elsewhere(balance=5)
-            return propose(*args, **kwargs)
-
-        with transaction.atomic():
+        """Run a block that reads, and whose row another one changes while the entry is on its way."""
+        with (
+            overtaken(lambda: Account.objects.filter(name="ada").update(balance=5)),
+            transaction.atomic(),
+        ):
             read()
             Account.objects.filter(name="ada").update(balance=F("balance") + 1)
-            client.propose = late
 
     def test_beaten_by_what_does_not_concern_it_the_block_is_run_again(self) -> None:
         self.beaten(lambda: Account.objects.filter(name="ada").exists())
@@ -208,18 +184,13 @@ class TestUpgrade(TransactionTestCase):
         assert Account.objects.get(pk=ada.pk).balance == 5
 
     def test_constraint_that_no_longer_holds_at_apply(self) -> None:
-        client = connection.replication.client
-        propose = client.propose
-
-        def late(*args: object, **kwargs: object) -> object:
-            client.propose = propose
-            elsewhere(lambda: Account.objects.create(name="carl"))
-            return propose(*args, **kwargs)
-
-        with pytest.raises(ConstraintConflict) as caught, transaction.atomic():
+        with (
+            overtaken(lambda: create("carl")),
+            pytest.raises(ConstraintConflict) as caught,
+            transaction.atomic(),
+        ):
             Tag.objects.create(slug="x")
             Account.objects.create(pk=far_key(), name="carl")
-            client.propose = late
         assert isinstance(caught.value, IntegrityError)
         # The next query sees the winner's row, as get_or_create() needs it.
         assert Account.objects.filter(name="carl").exists()

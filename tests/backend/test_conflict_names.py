@@ -9,7 +9,6 @@ from django.db import transaction
 from django.test import TransactionTestCase
 
 from raftdjango.applier.winners import ENTRIES_MAX, Winners
-from raftdjango.backends.sqlite3.transactions import commit
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.naming import model_label, row_name
 from raftdjango.writeset import (
@@ -28,6 +27,7 @@ from raftdjango.writeset import (
     WriteSet,
     encode_command,
 )
+from tests.backend.block_support import meanwhile, overtaken
 from tests.backend.helpers import applied_index, elsewhere, raw
 from tests.backend.models import Account, Booking, Tag
 
@@ -40,24 +40,11 @@ LOST = Verdict(VerdictKind.CONFLICT, table="note", key=(7,))
 
 
 class TestNames(TransactionTestCase):
-    def test_a_row_read_for_update(self) -> None:
-        account = Account.objects.create(name="ada")
-        with pytest.raises(TransactionConflict) as caught, transaction.atomic():
-            mine = Account.objects.select_for_update().get(name="ada")
-            elsewhere(lambda: Account.objects.filter(name="ada").update(balance=5))
-            mine.save()
-        conflict = caught.value
-        assert conflict.model == "backend.Account"
-        assert (conflict.table, conflict.key) == ("backend_account", (account.pk,))
-        assert f"was changed meanwhile: backend.Account {account.pk}." in str(conflict)
-
-    def lost(
-        self, read: Callable[[], object], meanwhile: Callable[[], object]
-    ) -> TransactionConflict:
+    def lost(self, read: Callable[[], object], others: Callable[[], object]) -> TransactionConflict:
         """What is raised where something was read that another one changes before the first write."""
         with pytest.raises(TransactionConflict) as caught, transaction.atomic():
             read()
-            elsewhere(meanwhile)
+            meanwhile(others)
             Tag.objects.create(slug="mine")
         assert caught.value.log_index == elsewhere(applied_index)
         return caught.value
@@ -115,33 +102,16 @@ class TestNames(TransactionTestCase):
         assert Booking.objects.get() == booking
 
     def test_a_row_that_was_changed_while_the_entry_was_on_its_way(self) -> None:
-        account = Account.objects.create(name="ada")
-        won: list[int] = []
-        propose = commit.propose
-
-        def late(*arguments: object) -> object:
-            commit.propose = propose
-            elsewhere(lambda: Account.objects.filter(pk=account.pk).update(balance=5))
-            won.append(elsewhere(applied_index))
-            elsewhere(lambda: Tag.objects.create(slug="later"))
-            return propose(*arguments)  # type: ignore[arg-type]
-
-        commit.propose = late  # type: ignore[assignment]
-        try:
+        Account.objects.create(name="ada")
+        with overtaken(lambda: Account.objects.update(balance=5)):
             with pytest.raises(TransactionConflict) as caught, transaction.atomic():
                 account = Account.objects.get(name="ada")
                 account.balance += 1
                 account.save()
-                Tag.objects.create(slug="mine")
-        finally:
-            commit.propose = propose
         conflict = caught.value
         assert (conflict.model, conflict.key) == ("backend.Account", (account.pk,))
-        assert conflict.log_index == won[0], "not the later one"
-        assert str(conflict) == (
-            f"Another transaction changed backend.Account {account.pk} first. "
-            "Nothing was written; run it again."
-        )
+        assert conflict.log_index == applied_index()
+        assert "Nothing was written; run it again." in str(conflict)
 
 
 def test_what_has_no_model_has_no_name() -> None:

@@ -1,4 +1,4 @@
-"""`select_for_update()`: which queries protect which rows, and which are refused."""
+"""`select_for_update()`: which queries lock which rows."""
 
 from __future__ import annotations
 
@@ -6,21 +6,19 @@ import datetime as dt
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django.db import NotSupportedError, connection, models, transaction
+from django.db import connection, models, transaction
 from django.db.models import Count, Exists, F, OuterRef, Value, Window
 from django.db.models.functions import RowNumber, Upper
 from django.test.utils import isolate_apps
 
-from raftdjango.exceptions import TransactionConflict
-from raftdjango.writeset import ValidatedRead
-from tests.backend.helpers import elsewhere, entries, only, raw
+from tests.backend.block_support import has_lock, keeper
+from tests.backend.helpers import elsewhere, raw
 from tests.backend.models import (
     Account,
     Booking,
     NamedKey,
     PairKey,
     Restaurant,
-    Tag,
     Visit,
 )
 
@@ -39,9 +37,10 @@ def accounts() -> list[Account]:
 
 
 def protected() -> set[tuple[str, Any]]:
-    """Tables and keys of the rows that this block has read for update so far."""
-    locked = connection.replication.transaction.block.protected
-    return {(each.table.name.removeprefix("backend_"), *each.key) for each in locked}
+    """Tables and keys of the rows that this block has locked so far."""
+    locked = connection.replication.transaction.lock._rows
+    assert len(keeper().rows) == len(locked)
+    return {(each.table.removeprefix("backend_"), *each.values) for each in locked}
 
 
 def all_of(*rows: models.Model) -> set[tuple[str, Any]]:
@@ -67,14 +66,6 @@ def test_the_rows_that_were_read_are_protected_and_no_others(name):
         with transaction.atomic():
             read = list(WHICH_COME_IS_THE_PLANS_CHOICE[name]())
             assert protected() == all_of(*read)
-
-
-def test_a_block_that_takes_a_job_that_another_one_took_is_told():
-    with pytest.raises(TransactionConflict), transaction.atomic():
-        job = for_update()[0]
-        elsewhere(lambda: Account.objects.filter(pk=job.pk).update(balance=0))
-        Tag.objects.create(slug=f"working on {job.pk}")
-    assert not Tag.objects.exists()
 
 
 GIVEN: dict[str, tuple[Callable[[Any], Any], Any]] = {
@@ -218,13 +209,9 @@ def test_a_key_that_another_node_changed_since():
         elsewhere(
             lambda: (raw("DROP TABLE backend_odd"), make("id integer, number integer PRIMARY KEY"))
         )
-        with entries() as made, transaction.atomic():
+        with transaction.atomic():
             Odd.objects.select_for_update().get()
-            Tag.objects.create(slug="x")
-        read, _ = only(made)
-        assert isinstance(read, ValidatedRead)
-        assert read.key == (7,)
-        assert read.before
+            assert protected() == {("odd", 7)}
     finally:
         raw("DROP TABLE backend_odd")
 
@@ -236,31 +223,35 @@ def test_options_change_nothing_about_what_is_protected():
             assert protected() == all_of(account)
 
 
-REFUSED: dict[str, tuple[Callable[[], Any], str]] = {
-    "distinct": (lambda: for_update().values("balance").distinct(), r"with distinct\(\)"),
-    "groups": (lambda: for_update().values("balance").annotate(Count("pk")), "with aggregates"),
-    "a filter by a window function": (
-        lambda: for_update().annotate(n=Window(RowNumber(), order_by="pk")).filter(n__lte=2),
-        "window function",
-    ),
-    "a union": (lambda: for_update().union(Account.objects.all()), r"combined query \(union\(\)\)"),
-    "part of a union": (
-        lambda: Account.objects.union(for_update()),
-        r"combined query \(union\(\)\)",
-    ),
-    "a subquery": (lambda: Account.objects.filter(pk__in=for_update()), "in a subquery"),
-    "exists": (
-        lambda: Account.objects.filter(Exists(for_update().filter(pk=OuterRef("pk")))),
-        "in a subquery",
-    ),
+COMPUTED: dict[str, Callable[[Any], Any]] = {
+    "distinct": lambda q: q.values("balance").distinct(),
+    "groups": lambda q: q.values("balance").annotate(Count("pk")),
+    "a filter by a window function": lambda q: q.annotate(
+        n=Window(RowNumber(), order_by="pk")
+    ).filter(n__lte=2),
+    "a union": lambda q: q.union(Account.objects.all()),
+    "part of a union": lambda q: Account.objects.union(q),
+    "a subquery": lambda q: Account.objects.filter(pk__in=q),
+    "exists": lambda q: Account.objects.filter(Exists(q.filter(pk=OuterRef("pk")))),
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
-def test_where_the_rows_cannot_be_protected_it_is_refused(name):
-    query, message = REFUSED[name]
-    with pytest.raises(NotSupportedError, match=message), transaction.atomic():
-        list(query())
+@pytest.mark.parametrize("name", COMPUTED)
+def test_a_query_that_gives_no_rows_of_a_table_takes_the_write_lock_alone(name):
+    plain = list(COMPUTED[name](Account.objects.all()))
+    with transaction.atomic():
+        assert list(COMPUTED[name](for_update())) == plain
+        assert has_lock()
+        assert protected() == set()
+
+
+@pytest.mark.parametrize("options", [{"skip_locked": True}, {"nowait": True}])
+@pytest.mark.parametrize("name", ["distinct", "a subquery"])
+def test_so_does_one_that_was_not_to_wait(name, options):
+    """Or two queue workers would both be given the same jobs."""
+    with transaction.atomic():
+        assert list(COMPUTED[name](for_update(**options)))
+        assert has_lock()
 
 
 def test_a_view_has_no_rows_of_its_own():
@@ -275,14 +266,14 @@ def test_a_view_has_no_rows_of_its_own():
 
     raw("CREATE VIEW backend_seen AS SELECT id, name FROM backend_account")
     try:
-        with pytest.raises(NotSupportedError, match='"backend_seen", which is no table'):
-            with transaction.atomic():
-                list(Seen.objects.select_for_update())
+        with transaction.atomic():
+            assert len(Seen.objects.select_for_update()) == 6
+            assert protected() == set()
     finally:
         raw("DROP VIEW backend_seen")
 
 
-def test_a_query_that_is_only_shown_is_not_refused():
+def test_a_query_that_is_only_shown_locks_nothing():
     with transaction.atomic():
         assert "IN (SELECT" in str(Account.objects.filter(pk__in=for_update()).query)
         assert Account.objects.count() == 6

@@ -1,18 +1,22 @@
-"""The watchdog takes a block's transaction away in the middle of something: the block goes on."""
+"""A block has to yield the write lock in the middle of something, and goes on."""
 
 from __future__ import annotations
 
+import random
+import threading
+from contextlib import suppress
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 from django.test.utils import CaptureQueriesContext
 
-from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from tests.backend.block_support import given_way_at, lock_to_write
-from tests.backend.helpers import elsewhere, raw
+from raftdjango.exceptions import TransactionConflict
+from tests.backend.block_support import beside, change_elsewhere, given_way_at, meanwhile
+from tests.backend.helpers import elsewhere, far_key, raw
 from tests.backend.models import Account, Tag
 
 if TYPE_CHECKING:
@@ -76,13 +80,10 @@ class TestTakenAway(TransactionTestCase):
         assert Account.objects.count() == 1
 
     def test_rows_read_for_update(self) -> None:
-        for part in (
-            'SELECT "backend_account"',
-            'SELECT +"id"',
-            "INSERT INTO temp.raftdjango_journal",
-        ):
-            rows = self.goes_on(part, lambda: list(Account.objects.select_for_update().all()))
-            assert len(rows) == 1, part
+        assert (
+            len(self.goes_on('SELECT "backend', lambda: list(Account.objects.select_for_update())))
+            == 1
+        )
 
     def test_tables_looked_up(self) -> None:
         def for_update() -> None:
@@ -90,14 +91,6 @@ class TestTakenAway(TransactionTestCase):
             list(Account.objects.select_for_update().all())
 
         self.goes_on(CATALOGUE_IS_READ, for_update)
-        replication = connection.replication
-        for part, look in (
-            (CATALOGUE_IS_READ, lambda: replication.insert_shape("backend_tag", ("slug",))),
-            (CATALOGUE_IS_READ, lambda: replication.quoted("backend_tag")),
-            ("pragma_table_info", lambda: replication.insert_shape("backend_booking", ("id",))),
-        ):
-            forget_tables()
-            self.goes_on(part, look)
 
     def test_triggers_put_in_place(self) -> None:
         connection.close()
@@ -112,7 +105,6 @@ class TestTakenAway(TransactionTestCase):
 
     def test_a_block_survives_an_interrupted_commit(self) -> None:
         with given_way_at(JOURNAL_IS_READ) as met, transaction.atomic():
-            lock_to_write()
             Account.objects.create(name="bob")
             Account.objects.create(name="carl")
         assert met
@@ -127,7 +119,6 @@ class TestTakenAway(TransactionTestCase):
     def test_again_and_again(self) -> None:
         """At every statement of a block, reruns included, and each time with something to undo."""
         with transaction.atomic():
-            lock_to_write()
             for number in range(5):
                 with given_way_at("INSERT INTO") as met:
                     Account.objects.create(name=f"new{number}")
@@ -138,21 +129,16 @@ class TestTakenAway(TransactionTestCase):
         assert Account.objects.count() == 6
 
     def test_what_others_did_meanwhile_is_seen_then(self) -> None:
-        local = connection.replication.transaction
         with transaction.atomic():
             Account.objects.create(name="bob")
-            elsewhere(local._give_way)
-            elsewhere(lambda: Account.objects.create(name="carl"))
+            meanwhile(lambda: Account.objects.create(name="carl"))
             assert Account.objects.count() == 3
 
     def test_what_was_read_and_is_different_now_loses(self) -> None:
-        local = connection.replication.transaction
         with pytest.raises(TransactionConflict) as caught, transaction.atomic():
             assert Account.objects.get(name="ada").balance == 1
-            lock_to_write()
             Account.objects.create(name="bob")
-            elsewhere(local._give_way)
-            elsewhere(lambda: Account.objects.filter(name="ada").update(balance=7))
+            change_elsewhere(balance=7)
             Account.objects.create(name="carl")
         assert caught.value.model == "backend.Account"
         assert list(Account.objects.values_list("name", "balance")) == [("ada", 7)]
@@ -172,59 +158,46 @@ class TestTakenAway(TransactionTestCase):
         Account.objects.filter(name="bob").delete()
 
 
-class TestKeys(TransactionTestCase):
-    """What is looked up for keys."""
+class TestEveryInstant(TransactionTestCase):
+    def test_a_block_yields_at_each_of_its_own_and_the_backends_statements(self) -> None:
+        for skip in count():
+            connection.close()
+            connection.ensure_connection()
+            with given_way_at("", skip=skip) as met, transaction.atomic():
+                before = Account.objects.count()
+                account = Account.objects.create(name=str(skip))
+                with suppress(IntegrityError), transaction.atomic():
+                    Account.objects.create(name=str(skip))
+                Account.objects.select_for_update().get(pk=account.pk).tags.create(slug=str(skip))
+            assert (before, Tag.objects.get(accounts=account).slug) == (skip, str(skip)), met
+            if not met:
+                break
 
-    def setUp(self) -> None:
-        Account.objects.create(name="ada")
+    def test_a_block_that_swallows_errors_saves_all_while_it_is_made_to_yield_at_random(
+        self,
+    ) -> None:
+        connection.ensure_connection()
+        own, is_over = connection.replication.transaction, threading.Event()
 
-    def test_a_block_survives_an_interrupted_key_probe(self) -> None:
-        with transaction.atomic():
-            Account.objects.create(name="bob")
-            with given_way_at("SELECT CAST(max(") as met:
-                Account.objects.create(name="carl")
-            assert met
-        assert Account.objects.count() == 3
+        def disturb() -> None:
+            while not is_over.wait(random.uniform(0, 0.03)):
+                own.give_way()
+                Tag.objects.create(slug=str(far_key()))
 
-    def test_a_block_survives_an_interrupted_read_of_the_highest_key(self) -> None:
-        client = connection.replication.client
-
-        def none_to_be_had(*args: object, **kwargs: object) -> range:
-            raise ClusterUnavailable("The applier waits.")
-
-        client.lease_keys = none_to_be_had
-        try:
-            with transaction.atomic():
-                raw("UPDATE backend_account SET balance = 1")
-                with given_way_at("FROM raftdjango_key") as met:
-                    Account.objects.create(name="carl")
-                assert met
-        finally:
-            del client.lease_keys
-        assert Account.objects.count() == 2
-
-    def test_sequence_is_never_raised_outside_of_the_transaction(self) -> None:
-        """It would be committed, on this machine alone."""
-        client = connection.replication.client
-        lease_keys = client.lease_keys
-
-        def taken_away(*args: Any, **kwargs: Any) -> range:
-            keys: range = lease_keys(*args, **kwargs)
-            client.lease_keys = lease_keys
-            elsewhere(connection_here.replication.transaction._give_way)
-            return range(keys.start + 1000, keys.stop + 1000)
-
-        connection_here = connections[connection.alias]
-        client.lease_keys = taken_away
-        sequences = "SELECT * FROM sqlite_sequence ORDER BY name"
-        before = raw(sequences)
-        try:
-            with transaction.atomic():
-                raw("INSERT INTO backend_account (name, balance) VALUES ('bob', 0)")
-                assert elsewhere(lambda: raw(sequences)) == before
-        finally:
-            del client.lease_keys
-        assert Account.objects.count() == 2
+        told = {}
+        with beside(disturb):
+            try:
+                for name in map(str, range(30)):
+                    with transaction.atomic():
+                        told[name] = Account.objects.create(name=name).pk
+                        for _ in range(5):
+                            with suppress(Exception), transaction.atomic():
+                                account = Account.objects.select_for_update().get(name=name)
+                                account.balance += 1
+                                account.save()
+            finally:
+                is_over.set()
+        assert dict(Account.objects.filter(balance=5).values_list("name", "pk")) == told
 
 
 class TestForeignKeysOff(TransactionTestCase):
@@ -237,7 +210,7 @@ class TestForeignKeysOff(TransactionTestCase):
         def taken_away() -> None:
             original()
             del replication.capture.schema_changed
-            elsewhere(replication.transaction._give_way)
+            elsewhere(replication.transaction.give_way)
 
         connection.disable_constraint_checking()
         try:

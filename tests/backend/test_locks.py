@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
 from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
@@ -15,6 +15,7 @@ from raftdjango.exceptions import LockLost, LockNotAcquired, TransactionConflict
 from raftdjango.locks import HeldLock, leader_only, lock
 from raftdjango.models import LockPlace, NamedLock
 from raftdjango.testing.consensus import InProcessClient
+from tests.backend.block_support import overtaken
 from tests.backend.helpers import elsewhere, together
 from tests.backend.models import Account
 
@@ -145,22 +146,13 @@ class TestConfirm(TransactionTestCase):
     def test_a_lock_lost_between_confirm_and_commit(self) -> None:
         """The log decides, whatever the block saw."""
         old = place()
-        client = connection.replication.client  # type: ignore[attr-defined]
-
-        def too_late(*args: Any, **options: Any) -> Any:
-            patch.undo()
-            # As if the claim had ended early: no check rests on it.
-            connection.replication.claims.give_back()  # type: ignore[attr-defined]
-            elsewhere(lambda: LockPlace.objects.all().delete())
-            return client.propose(*args, **options)
-
-        patch = pytest.MonkeyPatch()
-        self.addCleanup(patch.undo)
-        with pytest.raises(TransactionConflict):
-            with transaction.atomic():
-                Account.objects.create(name="late")
-                old.confirm()
-                patch.setitem(vars(client), "propose", too_late)
+        with (
+            overtaken(LockPlace.objects.all().delete),
+            pytest.raises(TransactionConflict),
+            transaction.atomic(),
+        ):
+            Account.objects.create(name="late")
+            old.confirm()
         assert not Account.objects.exists()
 
     def test_a_renewal_waits_for_the_block(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -20,10 +21,10 @@ from rest_framework.decorators import api_view
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from raftdjango.backends.sqlite3.transactions import modes
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.middleware import RetryMiddleware, never_retry, retry_on_conflict
 from raftdjango.middleware.retry import PARTLY
-from raftdjango.testing.consensus import InProcessClient
 from raftdjango.testing.faults import conflict, inject, unavailable
 from raftdjango.transaction import retry as retry_module
 from tests.backend.models import Account, Tag
@@ -226,18 +227,15 @@ def test_attempts_have_an_end() -> None:
     assert len(runs) == injection.happened == RetryMiddleware.attempts
 
 
-def test_after_some_defeats_it_has_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    taken: list[int] = []
-    take_turn = InProcessClient.take_turn
+def test_after_some_conflicts_the_view_runs_in_the_mode_immediate() -> None:
+    def noting(**_: Any) -> Any:
+        chosen.append(modes.chosen("default"))
+        return Account.objects.all()
 
-    def noting(client: InProcessClient, proposal_id: bytes, **options: float) -> bool:
-        taken.append(len(runs))
-        return take_turn(client, proposal_id, **options)
-
-    monkeypatch.setattr(InProcessClient, "take_turn", noting)
-    with inject(conflict, times=4):
+    chosen: list[Any] = []
+    with mock.patch.object(Account.objects, "filter", noting), inject(conflict, times=4):
         Client().get("/add/")
-    assert taken == [3, 4]
+    assert [mode and mode.name for mode in chosen] == [None] * 3 + ["IMMEDIATE"] * 2
 
 
 def test_other_errors_are_not_its_business() -> None:

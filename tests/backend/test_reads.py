@@ -7,6 +7,8 @@ from django.db import DatabaseError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
 from raftdjango.backends.sqlite3 import chunks
+from raftdjango.exceptions import TransactionConflict
+from tests.backend.block_support import meanwhile
 from tests.backend.helpers import elsewhere, raw
 from tests.backend.models import Account
 
@@ -96,18 +98,16 @@ class TestIterator(TransactionTestCase):
                 assert len(cursor.fetchall()) == 8
 
     def test_an_iterator_in_a_block_is_a_read_that_must_hold(self) -> None:
-        from raftdjango.exceptions import TransactionConflict
-
         for rows_in_memory in (3, 1000):
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(chunks, "ROWS_IN_MEMORY_MAX", rows_in_memory)
                 with transaction.atomic():
                     list(Account.objects.filter(name__lt="004").iterator())
-                    elsewhere(lambda: Account.objects.filter(name="009").update(balance=7))
+                    meanwhile(lambda: Account.objects.filter(name="009").update(balance=7))
                     Account.objects.filter(name="000").update(balance=1)
                 with pytest.raises(TransactionConflict), transaction.atomic():
                     list(Account.objects.iterator())
-                    elsewhere(lambda: Account.objects.filter(name="009").update(balance=8))
+                    meanwhile(lambda: Account.objects.filter(name="009").update(balance=8))
                     Account.objects.filter(name="000").update(balance=1)
             Account.objects.update(balance=0)
 

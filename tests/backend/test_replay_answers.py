@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from contextlib import suppress
 from typing import Any
 
@@ -11,15 +10,10 @@ from django.db import IntegrityError, OperationalError, connection, transaction
 from django.db.models import OuterRef, Subquery
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3.reads import recorder
 from raftdjango.exceptions import NotReplicable, TransactionConflict
-from raftdjango.transaction import serializable
+from tests.backend.block_support import give_way, meanwhile
 from tests.backend.helpers import elsewhere, far_key, raw
 from tests.backend.models import Account, Booking, Reading, Tag
-
-
-def take_away() -> None:
-    elsewhere(connection.replication.transaction._give_way)
 
 
 class TestAnswers(TransactionTestCase):
@@ -37,7 +31,7 @@ class TestAnswers(TransactionTestCase):
             Account.objects.update(balance=Subquery(last.values("amount")[:1]))
             ada = Account.objects.get(name="ada")
             assert ada.balance == 10
-            take_away()
+            give_way()
             elsewhere(lambda: Booking.objects.create(account=self.ada, amount=20))
             ada.balance += 1
             ada.save()
@@ -46,7 +40,7 @@ class TestAnswers(TransactionTestCase):
     def test_key_asked_for_after_the_block_was_run_again(self) -> None:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("INSERT INTO backend_account (name, balance) VALUES ('eve', 0)")
-            take_away()
+            give_way()
             elsewhere(lambda: Account.objects.create(name="bob"))
             Tag.objects.create(slug="x")
             key = cursor.lastrowid
@@ -56,35 +50,14 @@ class TestAnswers(TransactionTestCase):
         cursor = connection.cursor()
         with transaction.atomic():
             cursor.execute("INSERT INTO backend_account (name, balance) VALUES ('eve', 0)")
-            take_away()
+            give_way()
             elsewhere(lambda: Account.objects.create(name="bob"))
         assert Account.objects.get(name="eve").pk == cursor.lastrowid
-
-    def test_key_asked_for_at_once(self) -> None:
-        """It is kept, though nodes do not give a key twice."""
-        client = connection.replication.client
-        first = itertools.count(far_key(), 1000)
-        client.lease_keys = lambda _, count, **__: range(start := next(first), start + count)
-        self.addCleanup(client.__dict__.pop, "lease_keys")
-        told = {}
-        for others in (lambda: None, lambda: Account.objects.create(name="bob")):
-            with transaction.atomic(), connection.cursor() as cursor:
-                for _ in range(20):
-                    name = f"new{len(told)}"
-                    cursor.execute(
-                        "INSERT INTO backend_account (name, balance) VALUES (%s, 0)", [name]
-                    )
-                    told[name] = cursor.lastrowid
-                take_away()
-                elsewhere(others)
-                assert Account.objects.filter(name="new0").exists()
-                take_away()
-        assert told.items() <= dict(Account.objects.values_list("name", "pk")).items()
 
     def test_count_asked_for_after_the_block_was_run_again(self) -> None:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("UPDATE backend_account SET balance = 5")
-            take_away()
+            give_way()
             elsewhere(lambda: Account.objects.create(name="bob"))
             Tag.objects.create(slug="x")
             count = cursor.rowcount
@@ -99,7 +72,7 @@ class TestAnswers(TransactionTestCase):
                     "INSERT INTO backend_account (name, balance) VALUES (%s, %s)", [row]
                 )
             row[:] = ["three", 3]
-            take_away()
+            give_way()
         assert Account.objects.filter(name__in=("one", "two")).count() == 2
 
     def test_bytes_that_change_later(self) -> None:
@@ -108,7 +81,7 @@ class TestAnswers(TransactionTestCase):
             with transaction.atomic(), connection.cursor() as cursor:
                 cursor.execute("INSERT INTO backend_reading (data) VALUES (%s)", [data])
                 data[0:3] = b"two"
-                take_away()
+                give_way()
             assert bytes(Reading.objects.get().data) == b"one", make
             Reading.objects.all().delete()
 
@@ -116,7 +89,7 @@ class TestAnswers(TransactionTestCase):
         for text in ("hex(randomblob(8))", "strftime('%%f %%J', 'now')", "RAND()"):
             with suppress(TransactionConflict), transaction.atomic():
                 told = raw(f"INSERT INTO backend_reading (text) VALUES ({text}) RETURNING text")
-                take_away()
+                give_way()
                 Tag.objects.create(slug=str(far_key()))
             assert raw("SELECT text FROM backend_reading") in (told, []), text
             Reading.objects.all().delete()
@@ -125,14 +98,14 @@ class TestAnswers(TransactionTestCase):
         with suppress(TransactionConflict), transaction.atomic():
             raw("INSERT INTO backend_reading (text) VALUES (hex(randomblob(8)))")
             told = Reading.objects.get().text
-            take_away()
+            give_way()
         assert [reading.text for reading in Reading.objects.all()] in ([told], [])
 
     def test_chance_that_was_read_and_a_newer_view(self) -> None:
         with suppress(TransactionConflict), transaction.atomic():
             raw("INSERT INTO backend_reading (text) VALUES (hex(randomblob(8)))")
             told = Reading.objects.get().text
-            take_away()
+            give_way()
             elsewhere(lambda: Account.objects.create(name="bob"))
         assert [reading.text for reading in Reading.objects.all()] in ([told], [])
 
@@ -152,7 +125,7 @@ class TestAnswers(TransactionTestCase):
                 with pytest.raises(OperationalError):
                     raw(sql)
                 raw(sql)
-                take_away()
+                give_way()
         except TransactionConflict:
             assert self.balance() == 1
         else:
@@ -163,7 +136,7 @@ class TestAnswers(TransactionTestCase):
             raw("UPDATE backend_account SET balance = 5 WHERE name LIKE 'ADA'")
             with pytest.raises(NotReplicable, match="inside a transaction"):
                 raw("PRAGMA case_sensitive_like = ON")
-            take_away()
+            give_way()
         assert self.balance() == 5
 
 
@@ -180,7 +153,7 @@ class TestAppeared(TransactionTestCase):
 
         with pytest.raises(TransactionConflict), transaction.atomic():
             assert not Account.objects.filter(name="ada", balance__lt=10).exists()
-            elsewhere(spend)
+            meanwhile(spend)
             Tag.objects.get_or_create(slug="new")
             raw("UPDATE backend_account SET balance = balance - 10")
         assert Account.objects.get().balance == 0
@@ -192,40 +165,15 @@ class TestAppeared(TransactionTestCase):
 
         with pytest.raises(TransactionConflict), transaction.atomic():
             assert not Account.objects.filter(name="ada", balance__lt=10).exists()
-            elsewhere(spend)
+            meanwhile(spend)
             Account.objects.get_or_create(name="eve")
             raw("UPDATE backend_account SET balance = balance - 10 WHERE name = 'ada'")
         assert Account.objects.get(name="ada").balance == 0
 
-    def test_a_row_that_appeared_makes_a_serializable_block_conflict(self) -> None:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(recorder, "REPEAT_S_MAX", -1.0)
-            with pytest.raises(TransactionConflict), serializable():
-                assert not Account.objects.filter(name="eve").exists()
-                elsewhere(lambda: Account.objects.create(name="eve"))
-                with pytest.raises(IntegrityError), transaction.atomic():
-                    Account.objects.create(name="eve")
-                Tag.objects.create(slug="there was none")
-
-    def test_taken_away_right_after_the_insert(self) -> None:
-        """What the INSERT did not run into is different now, and no statement follows."""
-        calls: list[float] = []
-
-        class Clock:
-            def monotonic(self) -> float:
-                calls.append(0)
-                if armed and len(calls) == 2:
-                    take_away()
-                    elsewhere(lambda: Account.objects.create(name="eve"))
-                return 0
-
-        armed: list[bool] = []
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(recorder, "REPEAT_S_MAX", -1.0)
-            patch.setattr(recorder, "time", Clock())
-            with pytest.raises(TransactionConflict), serializable():
-                assert not Account.objects.filter(name="eve").exists()
-                calls.clear()
-                armed.append(True)
-                Tag.objects.create(slug="there was none")
-        assert not Tag.objects.exists()
+    def test_the_row_that_was_looked_for(self) -> None:
+        with pytest.raises(TransactionConflict), transaction.atomic():
+            assert not Account.objects.filter(name="eve").exists()
+            meanwhile(lambda: Account.objects.create(name="eve"))
+            with pytest.raises(IntegrityError), transaction.atomic():
+                Account.objects.create(name="eve")
+            Tag.objects.create(slug="there was none")

@@ -15,21 +15,19 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import IntegrityError, connection, connections, transaction
 from django.db.models import F, OuterRef, Subquery, Sum
-from hypothesis import HealthCheck, assume, event, example, given, settings
+from hypothesis import HealthCheck, event, example, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.backends.sqlite3.transactions.block import Block
 from raftdjango.client import Outcome
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.testing.consensus import InProcessClient
-from raftdjango.transaction import serializable
-from raftdjango.writeset import Claimed, Verdict, VerdictKind
-from tests.backend.block_support import given_way_at
+from raftdjango.transaction import transaction_mode
+from tests.backend.block_support import give_way, given_way_at, lose_lock
 from tests.backend.helpers import elsewhere, far_key
 from tests.backend.models import Account, Booking, Tag
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     Step = tuple[Any, ...]
 
@@ -57,8 +55,7 @@ class Run:
 
     def interrupted(self, inner: Step, skip: int) -> Any:
         """Its transaction is taken away in the middle, if it has the write lock."""
-        local = self.alias == "default" and connection.replication.transaction
-        with given_way_at("", skip=skip) if local and local.has_lock else nullcontext():
+        with given_way_at("", skip=skip) if self.alias == "default" else nullcontext():
             return STEPS[inner[0]](self, *inner[1:])
 
     def ask_later(self) -> None:
@@ -234,7 +231,7 @@ writing = st.one_of(
 steps = reading | writing | st.tuples(st.just("undo"), writing)
 interrupted = st.tuples(st.just("interrupted"), steps, st.integers(0, 12))
 AWAY = ("away",)
-ORDINARY = transaction.atomic, True
+ORDINARY = "IMMEDIATE", True
 
 
 def blocks(others: Any) -> Any:
@@ -252,8 +249,8 @@ plans = blocks(innermost | blocks(innermost))
 class Others:
     """Runs blocks, each on its thread's connection, and keeps those that were committed, in order."""
 
-    def __init__(self, isolation: Any) -> None:
-        self.isolation = isolation
+    def __init__(self, mode: str, warned: bool) -> None:
+        self.mode, self.warned = mode, warned
         self.done: list[tuple[list[Step], list[Any], str]] = []
         self.committed = self.lost = 0
 
@@ -264,7 +261,7 @@ class Others:
         run, failure = Run("default"), ""
         with self.coming_before_the_commit(late):
             try:
-                with self.isolation():
+                with transaction_mode(self.mode), transaction.atomic():
                     for step in plan:
                         if step[0] in {"away", "others"}:
                             self.give_way(step)
@@ -285,9 +282,10 @@ class Others:
             self.committed += 1
 
     def give_way(self, step: Step) -> None:
-        transaction = connection.replication.transaction
-        if transaction.has_lock:
-            elsewhere(transaction._give_way)
+        if not self.warned:
+            lose_lock()
+        give_way()
+        lose_lock()  # Those that come between cannot wait for its rows.
         for other in step[1:]:
             elsewhere(partial(self.run, other))
 
@@ -297,12 +295,10 @@ class Others:
         late = list(late)
 
         def propose(proposal_id: bytes, command: bytes, **how: Any) -> Outcome:
-            before = self.committed
-            while late:
+            # A lease of keys has another id.
+            while late and proposal_id == connection.replication.transaction.lock.token:
+                lose_lock()
                 elsewhere(lambda: self.run(late.pop()))
-            if self.committed > before and self.isolation is not serializable:
-                # Where it wrote other rows than they, it may have read what they wrote: write skew.
-                return Outcome(Verdict(VerdictKind.CONFLICT), before)
             return InProcessClient.propose(client, proposal_id, command, **how)
 
         client.propose = propose
@@ -325,51 +321,22 @@ def begin_anew(alias: str) -> None:
     Account.objects.using(alias).bulk_create(Account(name=str(n), balance=n) for n in range(2))
 
 
-@pytest.fixture
-def claims(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[bool]]:
-    """Rows are claimed, or not; no block waits, since those that come between have to get done."""
-    granted = [True]
-
-    def claim(client: InProcessClient, *_: Any, **__: Any) -> Claimed:
-        return Claimed(granted[0], client.consensus.applier.state.applied_index)
-
-    monkeypatch.setattr(InProcessClient, "claim", claim)
-    return granted
-
-
-@pytest.fixture
-def appeared(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Steps that had found no row, which an INSERT then ran into: the one exception to what is demanded here."""
-    steps: list[int] = []
-    accept = Block.accept_appeared
-
-    def noting(block: Block) -> None:
-        steps.extend(block.appeared)
-        accept(block)
-
-    monkeypatch.setattr(Block, "accept_appeared", noting)
-    return steps
-
-
 def after(*others: Step) -> Step:
     """Others come between."""
     return "others", (list(others), [])
 
 
-@settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(plans, st.sampled_from([transaction.atomic, serializable]), st.booleans())
+@settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow])
+@given(plans, st.sampled_from(["IMMEDIATE", "DEFERRED"]), st.booleans())
 @example(([("book", 1, 1), ("sum_up",), ("get", 1), after(("book", 1, 2))], []), *ORDINARY)
 @example(([("set_where", 0, 2, True), after(("set", 1, 0)), ("bump", 0)], []), *ORDINARY)
 @example(([("add_raw", 2, 0), after(("drop", 1), ("add", 1, 1)), ("book_last",)], []), *ORDINARY)
 @example(([("add_several", "OR IGNORE", 1), AWAY], []), *ORDINARY)
-def test_replayed_blocks_equal_a_serial_run(claims, appeared, plan, isolation, granted):
-    claims[:] = [granted]
-    appeared.clear()
+def test_replayed_blocks_equal_a_serial_run(plan, mode, warned):
     for alias in ("default", "plain"):
         begin_anew(alias)
-    others = Others(isolation)
+    others = Others(mode, warned)
     others.run(plan)
-    assume(not appeared)
     event(f"{others.committed} committed, {others.lost} lost")
     for steps, told, failure in others.done:
         run = Run("plain", told)

@@ -236,26 +236,6 @@ def test_atomic_retry_refuses_without_autocommit() -> None:
         connection.set_autocommit(True)
 
 
-class Replication:
-    def __init__(self) -> None:
-        self.immediate = 0
-
-    def begin_immediate_once(self) -> None:
-        self.immediate += 1
-
-
-def test_after_a_stale_read_the_next_run_takes_the_lock_first(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    replication = Replication()
-    monkeypatch.setattr(connections["plain"], "replication", replication, raising=False)
-    retry(losing(1))()
-    assert replication.immediate == 0
-    Group.objects.using("plain").all().delete()
-    retry(losing(2, TransactionConflict("a read differs", stale_read=True)))()
-    assert replication.immediate == 2
-
-
 def test_the_next_run_waits_until_the_winner_shows(monkeypatch: pytest.MonkeyPatch) -> None:
     applied = iter([3, 5, 6, 7, 100])
     seen: list[int] = []

@@ -1,71 +1,64 @@
-"""Blocks of several databases in one thread, as `ATOMIC_REQUESTS` makes them."""
+"""One thread has blocks of several databases, as `ATOMIC_REQUESTS` makes them.  No two threads deadlock."""
 
 from __future__ import annotations
 
-from typing import Any
-from unittest import mock
+import threading
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import connections, transaction
+from django.db.models import F
 
-from raftdjango.exceptions import TransactionConflict
-from tests.backend.helpers import elsewhere
+from raftdjango.transaction import transaction_mode
+from tests.backend.helpers import together
 from tests.backend.models import Account
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other", "plain"])
+ORDERS = [("default", "other"), ("other", "default")]
 
 
-def write_at_once() -> bool:
-    """Whether another thread's block gets the write lock of `default`."""
-
-    def write() -> bool:
-        connection.ensure_connection()
-        connection.replication.transaction.write_lock.timeout_s = 0
-        try:
-            with transaction.atomic():
-                Account.objects.filter(name="another").update(balance=1)
-                transaction.set_rollback(True)
-        except TransactionConflict as error:
-            assert "did not get the local database" in str(error)
-            return False
-        return True
-
-    return bool(elsewhere(write))
+def holders() -> list[str]:
+    return [alias for alias in ORDERS[0] if connections[alias].replication.has_write_lock]
 
 
-def lock_while_proposed(outer: str, *, writes: bool = True) -> list[bool]:
-    """Whether others get the lock of `default` while its block, inside of one of `outer`, is committed."""
-    connections.close_all()  # on which tests before may have looked for what they had put in place
-    found = []
-    client = connection.replication.client
-    propose = client.propose
-
-    def looking(*args: Any, **kwargs: Any) -> Any:
-        found.append(write_at_once())
-        return propose(*args, **kwargs)
-
-    with mock.patch.object(client, "propose", looking), transaction.atomic(using=outer):
-        if writes:
-            Account.objects.using(outer).create(name="outer")
-            Account.objects.using(outer).filter(name="outer").update(balance=1)
-        else:
-            list(Account.objects.using(outer).all())
-        with transaction.atomic():
-            Account.objects.create(name="inner")
-            Account.objects.filter(name="inner").update(balance=1)
-    assert write_at_once()
-    return found
+@pytest.mark.parametrize("order", ORDERS)
+def test_a_thread_that_need_not_wait_has_both_locks(order):
+    with transaction_mode("IMMEDIATE"), transaction.atomic(order[0]):
+        with transaction.atomic(order[1]), transaction.atomic("plain"):
+            assert holders() == ["default", "other"]
+        assert holders() == [order[0]]
 
 
-@pytest.mark.parametrize("outer", ["other", "plain"])
-def test_a_block_keeps_its_lock_while_another_database_is_locked(outer: str) -> None:
-    """A writer between would wait for this thread's other block, and this thread for the writer."""
-    assert lock_while_proposed(outer) == [False]
+def test_threads_that_lock_in_opposite_orders_both_commit_and_keep_their_keys():
+    both_have_one = threading.Barrier(2)
+
+    @transaction_mode("DEFERRED", timeout=600)
+    def work(number: int) -> list[Account]:
+        first, second = ORDERS[number]
+        with transaction.atomic(first):
+            made = [Account.objects.using(first).create(name=str(number))]
+            both_have_one.wait(60)
+            with transaction.atomic(second):
+                return [*made, Account.objects.using(second).create(name=str(number))]
+
+    for order, made in zip(ORDERS, together(work, 2), strict=True):
+        for alias, account in zip(order, made, strict=True):
+            assert Account.objects.using(alias).get(pk=account.pk).name == account.name
 
 
-def test_a_block_gives_its_lock_back_without_another_database() -> None:
-    assert lock_while_proposed("default") == [True]
+def test_a_single_statement_against_the_order_yields_as_well():
+    keys = {alias: Account.objects.using(alias).create(name="ada").pk for alias in ORDERS[0]}
+    both_have_one = threading.Barrier(2)
 
+    def add(alias: str) -> None:
+        Account.objects.using(alias).filter(pk=keys[alias]).update(balance=F("balance") + 1)
 
-def test_a_block_gives_its_lock_back_where_the_other_database_is_not_locked() -> None:
-    assert lock_while_proposed("other", writes=False) == [True]
+    @transaction_mode("DEFERRED", timeout=600)
+    def work(number: int) -> None:
+        first, second = ORDERS[number]
+        with transaction.atomic(first):
+            add(first)
+            both_have_one.wait(60)
+            add(second)
+
+    together(work, 2)
+    assert [Account.objects.using(alias).get().balance for alias in keys] == [2, 2]

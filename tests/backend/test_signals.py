@@ -10,6 +10,7 @@ from django.db import connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
+from tests.backend.block_support import give_way, keeper
 from tests.backend.helpers import elsewhere
 from tests.backend.models import Account
 
@@ -18,8 +19,12 @@ class Interrupted(Exception):
     pass
 
 
-def interrupt(files: tuple[str, ...], calls: int) -> list[str]:
-    """Raise when so many functions of these files have begun or returned; the one at which that was."""
+def fail() -> None:
+    raise Interrupted
+
+
+def interrupt(files: tuple[str, ...], calls: int, handler=fail) -> list[str]:
+    """Call the handler when so many functions of these files have begun or returned; the one at which that was."""
     met: list[str] = []
     numbers = count()
 
@@ -27,14 +32,14 @@ def interrupt(files: tuple[str, ...], calls: int) -> list[str]:
         is_ours = "raftdjango" in (path := frame.f_code.co_filename) and path.endswith(files)
         if is_ours and event in {"call", "return"} and next(numbers) == calls:
             met.append(frame.f_code.co_name)
-            raise Interrupted
+            handler()
 
     sys.setprofile(watch)
     return met
 
 
 class TestSignals(TransactionTestCase):
-    FILES = "execution.py", "local.py", "block.py", "replication.py", "write_lock.py"
+    FILES = "transaction.py", "local.py", "keys.py", "replication.py", "write_lock.py"
 
     def setUp(self) -> None:
         self.key = Account.objects.create(name="ada").pk
@@ -42,7 +47,7 @@ class TestSignals(TransactionTestCase):
     def add(self) -> None:
         Account.objects.filter(pk=self.key).update(balance=F("balance") + 1)
 
-    def outcomes(self, work, files=FILES) -> set[int]:
+    def outcomes(self, work, files=FILES, handler=fail) -> set[int]:
         """What `work(arm)` has added, interrupted at each point behind `arm()` in turn."""
         found = set()
 
@@ -50,10 +55,11 @@ class TestSignals(TransactionTestCase):
             before, armed = Account.objects.get().balance, []
             try:
                 with suppress(Interrupted, ValueError):
-                    work(lambda: armed.append(interrupt(files, calls)))
+                    work(lambda: armed.append(interrupt(files, calls, handler)))
             finally:
                 sys.setprofile(None)
             assert not connection.connection.in_transaction, armed
+            assert keeper().holder is None, armed
             connection.close()
             found.add(Account.objects.get().balance - before)
             return bool(armed[0])
@@ -83,6 +89,15 @@ class TestSignals(TransactionTestCase):
 
         assert self.outcomes(work) <= {0, 1}
 
+    def test_a_handler_that_only_reads_loses_no_block(self) -> None:
+        def work(arm) -> None:
+            with transaction.atomic():
+                self.add()
+                give_way()
+                arm()
+
+        assert self.outcomes(work, ("transaction.py",), Account.objects.count) == {1}
+
     def test_in_a_rollback(self) -> None:
         def work(arm) -> None:
             with transaction.atomic():
@@ -95,8 +110,8 @@ class TestSignals(TransactionTestCase):
     def test_while_the_write_lock_is_taken(self) -> None:
         def work(arm) -> None:
             arm()
-            connection.replication.transaction.begin(immediate=True)
+            connection.replication.transaction.begin("IMMEDIATE")
             sys.setprofile(None)
-            connection.replication.roll_back()
+            connection.replication.transaction.roll_back()
 
         assert self.outcomes(work, files=("write_lock.py",)) == {0}

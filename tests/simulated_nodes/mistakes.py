@@ -14,6 +14,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("raftcore", "raftdjango", "tests", "demo_site")
 NODE = "raftdjango/node/"
+LOCKS = "raftdjango/write_lock/"
 _RUN = """
 import os, sys
 os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
@@ -94,6 +95,42 @@ MISTAKES = (
         "raftdjango/applier/restoring.py",
         "        _copy_own_tables(live, new)\n",
         "        pass\n",
+    ),
+    Mistake(
+        "an entry is applied although another write came after its snapshot",
+        "raftdjango/applier/changes.py",
+        "return max([stored or 0, *pending.values()])",
+        "return 0",
+    ),
+    Mistake(
+        "a holder begins before its machine shows the earlier writes",
+        LOCKS + "node.py",
+        "view.applied_index >= granted.index",
+        "True",
+    ),
+    Mistake(
+        "writes without the lock pass the holder",
+        LOCKS + "leader.py",
+        "return NotAppended.HELD",
+        "return None",
+    ),
+    Mistake(
+        "the lock of a transaction that has ended goes on",
+        LOCKS + "node.py",
+        "        if self._transactions.pop(token, None) is not None:",
+        "        if self._transactions.get(token) is None:",
+    ),
+    Mistake(
+        "a holder takes rows without asking although others want some",
+        LOCKS + "leader.py",
+        "(holder_first and take.rows)",
+        "False",
+    ),
+    Mistake(
+        "a write that is sent back stays with the leader",
+        NODE + "writes/forwards.py",
+        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n",
+        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n            self.take(*held)\n",
     ),
 )
 

@@ -94,30 +94,6 @@ def _open_log(folder, **options):
     )
 
 
-class NoWorkers:
-    """In place of the order at the database's write lock: nothing else writes here."""
-
-    @contextlib.contextmanager
-    def wanted(self, since_ns=None):
-        yield
-
-    def holders(self):
-        return []
-
-
-class NoPipes:
-    """In place of `KeyPipes`: a simulated kill would leave them open."""
-
-    def __init__(self, folder) -> None:
-        pass
-
-    def offer(self, table, keys, index) -> int:
-        return 0
-
-    def close(self) -> None:
-        pass
-
-
 def _import_all() -> None:
     for found in pkgutil.walk_packages(raftdjango.node.__path__, "raftdjango.node."):
         importlib.import_module(found.name)
@@ -141,12 +117,10 @@ def installed(rng: random.Random):
         if module.__dict__.get("SimpleQueue") is queue.SimpleQueue:
             put(module, "SimpleQueue", clockwork.SimpleQueue)
     put(group, "Channel", LocalChannel)
-    put(group, "KeyPipes", NoPipes)
     put(client_socket, "Stream", LocalStream)
     put(transport, "Link", SimulatedLink)
     put(taking, "Caller", BlockingCalls)
     put(lines, "Caller", BlockingCalls)
-    put(opening, "RightOfWay", SimpleNamespace(open=lambda folder: NoWorkers()))
     log = SimpleNamespace(open=_open_log)
     put(opening, "WriteAheadLog", log)
     put(taking, "WriteAheadLog", log)

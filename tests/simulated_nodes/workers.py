@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 
-from raftdjango.client import proposal_ids
+from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.client.socket import SocketClient
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -14,7 +14,6 @@ from raftdjango.writeset import (
     Command,
     InsertStaged,
     Stage,
-    Table,
     Update,
     VerdictKind,
     WriteSet,
@@ -22,11 +21,10 @@ from raftdjango.writeset import (
     row_digest,
 )
 from raftdjango.writeset.parts import STAGED_LEVEL
+from tests.node.nodes import lease_keys
 from tests.simulated_nodes.clockwork import Violation, sleep
+from tests.simulated_nodes.transactions import COUNTERS, NOTES, PATIENCE_S, Transaction
 
-NOTES = Table("note", ("id", "text"), (0,))
-COUNTERS = Table("counter", ("id", "value"), (0,))
-PATIENCE_S = 5.0
 KEYS_APART = 1_000_000
 
 
@@ -44,6 +42,8 @@ class Promises:
         self.may_count = 0
         """Others that may have been made."""
         self.leased: list[range] = []
+        self.locked: dict[int, Transaction] = {}
+        """Who was told that it has a counter's row; under 0, that it has the write lock."""
 
 
 class Worker:
@@ -59,33 +59,45 @@ class Worker:
 
     def run(self) -> None:
         while not self._world.is_quiet:
-            try:
-                self._rng.choice(
-                    (self._insert, self._insert, self._count, self._read, self._lease)
-                )()
-            except ClusterUnavailable as refusal:
-                self._world.on_failed_write(self._machine, refusal)
-                self._world.coverage["a worker was refused"] += 1
-            except sqlite3.OperationalError:
-                # Its machine has a new disk, and no database yet.
-                self._world.coverage["a worker found no database"] += 1
+            self.work()
             sleep(self._rng.expovariate(self._world.plan.rate))
         self.client.close()
 
-    def propose(self, write_set, *, timeout_s: float = PATIENCE_S):
+    def work(self) -> None:
+        """Do one thing."""
+        plain = self._insert, self._insert, self._count, self._read, self._lease
+        try:
+            self._rng.choice(plain + (self.transact,) * 3)()
+        except LockedOut:
+            self._world.coverage["a write without the lock was sent back"] += 1
+        except ClusterUnavailable as refusal:
+            self._world.on_failed_write(self._machine, refusal)
+            self._world.coverage["a worker was refused"] += 1
+        except sqlite3.OperationalError:
+            # Its machine has a new disk, and no database yet.
+            self._world.coverage["a worker found no database"] += 1
+
+    def transact(self) -> None:
+        Transaction(self._world, self._machine, self, self._rng).run()
+
+    def propose(self, body, proposal_id=b"", *, timeout_s=PATIENCE_S, may_send_back=False):
         expires_at_ms = self.client.cluster_time_ms() + int(timeout_s * 1000)
-        proposal_id = proposal_ids.next()
-        command = encode_command(Command(proposal_id, expires_at_ms, write_set))
-        return self.client.propose(proposal_id, command, timeout_s=timeout_s)
+        proposal_id = proposal_id or proposal_ids.next()
+        command = encode_command(Command(proposal_id, expires_at_ms, body))
+        return self.client.propose(
+            proposal_id, command, timeout_s=timeout_s, may_send_back=may_send_back
+        )
+
+    def next_key(self) -> int:
+        self._made += 1
+        return self._number * KEYS_APART + self._made
 
     def _insert(self) -> None:
         promises, cuts = self._world.promises, self._machine.power_cuts
-        self._made += 1
-        key = self._number * KEYS_APART + self._made
+        key = self.next_key()
         text = f"{key} " + "x" * self._rng.choice((1, 10, 1000, 20_000))
         promises.refused.add(text)
         version, insert = promises.version, BlindInsert(NOTES, (0, 1), (key, text))
-        # Not drawn, so that the seeds that have failed stay the runs that they were.
         if self._world.seed % 5 in {1, 4} and key % 3 == 0 and self.client.level() >= STAGED_LEVEL:
             try:
                 self.propose(Stage(key, ((key, text),)))
@@ -95,7 +107,7 @@ class Worker:
             self._world.coverage["a row came as a piece"] += 1
         write_set = WriteSet(version, (insert,))
         try:
-            outcome = self.propose(write_set)
+            outcome = self.propose(write_set, may_send_back=self._rng.random() < 0.7)
         except CommitUncertain as doubt:
             promises.refused.discard(text)
             promises.doubtful[text] = doubt
@@ -131,11 +143,11 @@ class Worker:
         update = Update(COUNTERS, (1,), row_digest((1, value)), ((1, value + 1),))
         promises.may_count += 1
         try:
-            outcome = self.propose(WriteSet(promises.version, (update,)))
+            outcome = self.propose(WriteSet(promises.version, (update,)), may_send_back=True)
         except CommitUncertain as doubt:
             self._world.on_failed_write(self._machine, doubt)
             return
-        except ClusterUnavailable:
+        except (ClusterUnavailable, LockedOut):
             promises.may_count -= 1
             raise
         promises.may_count -= 1
@@ -156,7 +168,9 @@ class Worker:
         self._world.coverage["a fresh read"] += 1
 
     def _lease(self) -> None:
-        keys = self.client.lease_keys("note", self._rng.randint(1, 40), timeout_s=PATIENCE_S)
+        """Ask for keys, as workers of earlier releases do."""
+        count, exact = self._rng.randint(1, 40), self._rng.random() < 0.5
+        keys = lease_keys(self.client, count, exact=exact, timeout_s=PATIENCE_S)
         for other in self._world.promises.leased:
             if keys.start < other.stop and other.start < keys.stop:
                 raise Violation(f"keys were given twice: {keys} and {other}")

@@ -16,6 +16,7 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node import group as group_module
 from raftdjango.node.consensus import applier_runner, compaction, log_writer
 from raftdjango.node.copies.given import GivenFiles
+from raftdjango.write_lock.leader import SILENCE_S
 from raftdjango.writeset import (
     LEVEL,
     BlindInsert,
@@ -32,7 +33,8 @@ from tests.simulated_nodes.clockwork import Event, Loop, Thread, Violation, slee
 from tests.simulated_nodes.machine import COMPARE_S, Machine
 from tests.simulated_nodes.network import Network
 from tests.simulated_nodes.stand_ins import installed
-from tests.simulated_nodes.workers import COUNTERS, Worker
+from tests.simulated_nodes.transactions import COUNTERS
+from tests.simulated_nodes.workers import Worker
 
 FORMING_S = 60.0
 NODES_MAX = 9
@@ -100,6 +102,8 @@ class World:
         if self.is_gentle:
             self.faults = [World._add_a_machine, World._remove_a_machine]
             self.network.lossy = False
+        self.is_undisturbed = self.is_gentle
+        """While this holds, no write may fail, no lock may be lost, and no holder may meet a conflict."""
         self.promises = None
         self.is_quiet = False
         self.applied: dict[int, tuple] = {}
@@ -157,6 +161,7 @@ class World:
             self._started = threads
             self._in_a_thread(self._disturb, plan.duration_s + 60)
             self._in_a_thread(self._calm_down, 2 * CALM_S)
+            self._in_a_thread(self._take_turns, CALM_S)
             self._check()
         finally:
             for machine in self.machines:
@@ -185,6 +190,7 @@ class World:
         for sql in (
             "CREATE TABLE note (id INTEGER PRIMARY KEY AUTOINCREMENT, text TEXT)",
             "CREATE TABLE counter (id INTEGER PRIMARY KEY AUTOINCREMENT, value INTEGER)",
+            "CREATE TABLE ticket (id INTEGER PRIMARY KEY, number INTEGER)",
         ):
             self._propose(worker, WriteSet(0, (Statement(sql, (), pins),)))
         first = BlindInsert(COUNTERS, (0, 1), (1, 0))
@@ -345,8 +351,11 @@ class World:
 
     def on_failed_write(self, machine: Machine, error: Exception) -> None:
         """Only a machine that is no member any more may fail its workers, or one that is disturbed."""
-        if self.is_gentle and machine in self.machines and machine.name not in self.leaving:
+        if self.must_serve(machine):
             raise Violation(f"a write failed on {machine.name}: {error}")
+
+    def must_serve(self, machine: Machine) -> bool:
+        return self.is_undisturbed and machine in self.machines and machine.name not in self.leaving
 
     def _calm_down(self) -> None:
         self.is_quiet = True
@@ -366,6 +375,26 @@ class World:
             # The node may have been stopped before it noticed: then the next comparison tells.
             sleep(COMPARE_S)
         while not self._is_level():
+            sleep(0.1)
+
+    def _take_turns(self) -> None:
+        """After the faults a worker of every machine gets the lock again, while the others ask for it too."""
+
+        def work(worker: Worker) -> None:
+            for _ in range(3):
+                worker.transact()
+                worker.work()
+            worker.client.close()
+
+        sleep(SILENCE_S + 1)  # The locks of dead processes end.
+        self.is_undisturbed = True
+        workers = [Worker(self, machine, 100 + at) for at, machine in enumerate(self.machines)]
+        threads = [Thread(target=work, args=(worker,)) for worker in workers]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        while not self._is_level() or any(m.status()["turns"]["waiting"] for m in self.machines):
             sleep(0.1)
 
     def _is_level(self) -> bool:
@@ -388,6 +417,9 @@ class World:
                     digests.setdefault(name, set()).add(tables_digest(connection, [name]))
                 notes = [text for (text,) in connection.execute("SELECT text FROM note")]
                 value = connection.execute("SELECT value FROM counter").fetchone()[0]
+                tickets = [number for (number,) in connection.execute("SELECT number FROM ticket")]
+            if sorted(tickets) != list(range(len(tickets))):
+                raise Violation(f"{machine.name} has tickets with the same number")
             if lost := promises.written - set(notes):
                 raise Violation(f"{machine.name} has lost {sorted(lost)[0][:20]}, of {len(lost)}")
             if wrong := promises.refused & set(notes):

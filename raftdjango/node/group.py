@@ -364,7 +364,7 @@ class Group:
     def send_back(self, proposal_id: bytes) -> None:
         """Tell the node of a proposal that was held back for a lock that it is not appended."""
         self.forwards.send_back(proposal_id)
-        self.proposals.on_locked(proposal_id, was_handed=False)
+        self.proposals.on_locked(proposal_id)
 
     def send_turn(self, to: str, item: Turn) -> None:
         """Send a message about locks to a peer."""
@@ -436,11 +436,12 @@ class Group:
     def _on_forward_answer(self, item: ForwardAnswer) -> None:
         if item.result == ForwardAnswer.ACCEPTED:
             self.proposals.on_accepted(item.proposal_id, item.term, item.index)
-        elif item.result == ForwardAnswer.LOCKED:
-            self.proposals.on_locked(item.proposal_id, was_handed=True)
+        elif item.result == ForwardAnswer.TOO_LARGE:
+            self.proposals.on_refused(item.proposal_id, too_large=True)
         else:
-            too_large = item.result == ForwardAnswer.TOO_LARGE
-            self.proposals.on_refused(item.proposal_id, too_large=too_large)
+            self.proposals.on_not_appended(
+                item.proposal_id, is_locked=item.result == ForwardAnswer.LOCKED
+            )
 
     def _snapshot_meta(self, index: int) -> SnapshotMeta | None:
         """What a copy of the database at this index stands for; asked in a thread."""

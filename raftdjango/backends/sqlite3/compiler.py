@@ -73,7 +73,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
     query: Any
     _key_field: Any = None
     """Whose values this statement leaves to the database; the last of its fields from then on."""
-    _sql = ""
+    _made: Any = None
     key_places: Sequence[int] = ()
     """Where these keys are among the parameters of the SQL that was made last."""
 
@@ -86,6 +86,9 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         if self._key_field is None:
             return insert()
         self.query.fields = [*self.query.fields, self._key_field]
+        # Now, while the transaction can yield: the fields' `pre_save()` may take long.
+        self.returning_fields = returning_fields
+        self._made = self.as_sql()
         return replication.transaction.keeping_keys(insert, self._told_keys)
 
     def _told_keys(self, rows: Sequence[Sequence[Any]]) -> ToldKeys:
@@ -96,7 +99,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         by_place = (
             zip(self.key_places, keys, strict=True) if len(keys) == len(self.key_places) else ()
         )
-        return ToldKeys(self._sql, strip_quotes(self.query.get_meta().db_table), by_place)
+        return ToldKeys(self._made[-1][0], strip_quotes(self.query.get_meta().db_table), by_place)
 
     def _field_without_key(self) -> Any:
         """The auto field whose values this statement leaves to the database."""
@@ -109,9 +112,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
 
     def as_sql(self) -> Any:  # type: ignore[override]
         """As Django's; `bulk_create()` has all its SQL made before its first INSERT takes the lock."""
-        made = self.connection.ops.bulk.sql_of(self, super().as_sql)
-        self._sql = made[-1][0]
-        return made
+        return self._made or self.connection.ops.bulk.sql_of(self, super().as_sql)
 
     def pre_save_val(self, field: Any, obj: Any) -> Any:
         """As Django's, but a default with `Now()` is written out: Django 6 would leave it to the table."""

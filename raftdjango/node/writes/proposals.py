@@ -100,7 +100,7 @@ class Waiting:
     may_send_back: bool = False
     """Whether its worker would rather be told that it is locked out than have it sent again."""
     handed: int = 0
-    """How often it was handed to a core or a transport, and did not come back as locked out."""
+    """How often it was handed to a core or a transport, and is not known to have been refused."""
     term: int = 0
     """Term in which it was last appended or sent; 0: no leader has it as far as is known."""
     index: int = 0
@@ -265,12 +265,17 @@ class Proposals:
         waiting.term = 0
         waiting.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
 
-    def on_locked(self, proposal_id: bytes, *, was_handed: bool) -> None:
+    def on_not_appended(self, proposal_id: bytes, *, is_locked: bool) -> None:
+        """A peer has answered that it has not appended one of the copies that were sent to it."""
+        if (waiting := self._waiting.get(proposal_id)) is not None and not waiting.index:
+            waiting.handed = max(waiting.handed - 1, 0)
+            (self.on_locked if is_locked else self.on_refused)(proposal_id)
+
+    def on_locked(self, proposal_id: bytes) -> None:
         """The leader has sent it back, because another transaction has a lock."""
         waiting = self._waiting.get(proposal_id)
         if waiting is None or waiting.index:
             return
-        waiting.handed = max(waiting.handed - was_handed, 0)
         if waiting.may_send_back and not waiting.left:
             self._settle(waiting, Refusal(Reason.LOCKED, "another transaction has a lock"))
         else:
@@ -343,7 +348,7 @@ class Proposals:
         if placement is NotAppended.TOO_LARGE:
             self._settle(waiting, _too_large(waiting, certain=not waiting.left))
         elif placement is NotAppended.LOCKED:
-            self.on_locked(waiting.proposal_id, was_handed=False)
+            self.on_locked(waiting.proposal_id)
         elif isinstance(placement, NotAppended):
             waiting.term = waiting.index = 0
             # What is held back for a lock is placed when that is free.

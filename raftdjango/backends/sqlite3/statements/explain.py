@@ -30,12 +30,12 @@ def program(capture: Capture, sql: str, parameters: Any = ()) -> list[tuple[Any,
         return capture.connection.rows(f"EXPLAIN /* {next(_numbers)} */ {sql}", parameters)
 
 
-def calls_python(capture: Capture, sql: str) -> bool:
+def calls_python(capture: Capture, sql: str, parameters: Any) -> bool:
     """Whether the statement calls a function that is written in Python, here or in the appliers."""
     python = capture.connection.made_by_user | PINNED_FUNCTIONS
     return any(
         "Func" in opcode and str(name).partition("(")[0].lower() in python
-        for _, opcode, _, _, _, name, *_ in program(capture, sql)
+        for _, opcode, _, _, _, name, *_ in program(capture, sql, parameters)
     )
 
 

@@ -44,6 +44,8 @@ class SQLCompiler(compiler.SQLCompiler):
     having: Any
     qualify: Any
     _locks_rows = False
+    _extra = 0
+    """How many columns follow what is selected."""
     _tables: Sequence[Table] = ()
     """The tables whose keys follow what is selected; that of the query's model is the first."""
 
@@ -63,6 +65,7 @@ class SQLCompiler(compiler.SQLCompiler):
         if not self._locks_rows:
             return extra
         self._tables = tables = []
+        self._extra = len(extra)
         is_computed = query.combinator or query.distinct or query.group_by is not None
         if (
             is_computed
@@ -80,6 +83,7 @@ class SQLCompiler(compiler.SQLCompiler):
                     plus = "+" if _is_converted(spec.types[column]) else ""
                     sql = f"{plus}{self._quoted(alias)}.{self.connection.ops.quote_name(column)}"
                     columns.append((RawSQL(sql, ()), (sql, ()), None))  # noqa: S611 - quoted
+        self._extra += len(columns)
         return [*extra, *columns]
 
     def _tables_to_lock(self) -> dict[str, str]:
@@ -122,7 +126,7 @@ class SQLCompiler(compiler.SQLCompiler):
             rows = self._locked_rows(transaction, transaction.for_update, result_type)
         finally:
             transaction.for_update, self._locks_rows = None, False
-        selected = [row[: self.col_count] for row in rows]
+        selected = [row[: len(row) - self._extra] for row in rows]
         return [selected] if result_type == MULTI else next(iter(selected), None)
 
     def _locked_rows(self, transaction: Transaction, wanted: Wanted, result_type: Any) -> list[Any]:
@@ -136,6 +140,10 @@ class SQLCompiler(compiler.SQLCompiler):
                 rows: list[Any] = (
                     cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall()
                 )
+            if not self._tables and wanted is not Wanted.WAIT:  # It has no rows to lock.
+                transaction.block.script.forget(cursor.answer)
+                transaction.for_update = wanted = Wanted.WAIT
+                continue
             claims = [self._claims_of(row) for row in rows]
             # An outer join without a match has no row to lock.
             named = (claim for row in claims for claim in row if None not in claim.values)

@@ -166,15 +166,17 @@ def _read_table(replication: Replication, verb: str, name: str) -> Quoted | None
     may_fire = name.lower() in project.tables or (
         verb != "INSERT" and project.tables and project.has_actions
     )
-    every_column = ", ".join(f"{column} = {column}" for column in map(quote, spec.table.columns))
+    columns = [quote(column) for column in spec.table.columns]
     whole = {
-        "INSERT": f"INSERT INTO {quote(name)} DEFAULT VALUES",
-        "UPDATE": f"UPDATE {quote(name)} SET {every_column}",
-        "DELETE": f"DELETE FROM {quote(name)} WHERE {quote(spec.table.columns[0])}",
-    }
-    # A function that hangs or fails must do so in one worker, and not in every node.
+        "INSERT": f"INSERT INTO {quote(name)} VALUES ({', '.join('?' * len(columns))})",
+        "UPDATE": f"UPDATE {quote(name)} SET {' = ?, '.join(columns)} = ?",
+        "DELETE": f"DELETE FROM {quote(name)} WHERE ?",
+    }[verb]
+    parameters = [None] * (1 if verb == "DELETE" else len(columns))
+    # A function that hangs or fails must do so in one worker, and not in every node.  Defaults that
+    # call one never run in the appliers: see `Quoted.insert_shape`.
     try:
-        if may_fire or spec.resolves_conflicts or explain.calls_python(capture, whole[verb]):
+        if may_fire or spec.resolves_conflicts or explain.calls_python(capture, whole, parameters):
             return None
     except sqlite3.Error:
         return None  # Executing it will show the error.

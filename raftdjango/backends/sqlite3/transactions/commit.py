@@ -58,7 +58,8 @@ def collect(
     write_set = WriteSet(
         snapshot.schema_version,
         changes,
-        foreign_keys_off=not replication.capture.minds_foreign_keys(),
+        foreign_keys_off=journal.needs_no_foreign_keys
+        or not replication.capture.minds_foreign_keys(),
         # Safety rests on this, and not on the lock: the entry is void if any write came in between.
         reads=Reads(snapshot.index, (ANY_TABLE,), ()),
     )

@@ -63,9 +63,9 @@ def replay(
         block.savepoints.clear()  # The replay opens them again.
     if not block.script.count:
         return None
-    conflict = _first_difference(transaction, snapshot)
-    if conflict is None and keys_taken_in is not None:
-        conflict = _key_taken(keys_taken_in)
+    conflict = (
+        _key_taken(keys_taken_in) if keys_taken_in else _first_difference(transaction, snapshot)
+    )
     if conflict is not None:
         advice = YIELDED if block.mode.name == IMMEDIATE else WOULD_HAVE_WAITED
         advice = OUTAGE if block.met_outage else advice

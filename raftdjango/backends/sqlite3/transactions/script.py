@@ -189,7 +189,7 @@ class Script:
     def rewrite(self, old_sql: str, rewrite: Callable[[Step], Step]) -> None:
         """Have a replay execute something else in place of the last statement with this text."""
         for place in self._latest():
-            if self.steps[place].sql == old_sql:
+            if old_sql in self.steps[place].sql:  # A tracer may have added a comment.
                 self.steps[place] = rewrite(self.steps[place])
                 return
 

@@ -191,7 +191,7 @@ class Transaction:
             except Interrupted:
                 self._yield_in_statement()
             else:
-                self._is_switching = block.alone is not None
+                self._is_switching = block.is_ending
                 return
 
     def _wait_for_lock(self, *, optional: bool) -> None:
@@ -433,7 +433,7 @@ class Transaction:
     def commit(self) -> None:
         """Commit the transaction; after that it is over, committed or not."""
         self.check()
-        block, attempts = self.block, 0
+        block, attempts, self._is_switching = self.block, 0, True
         is_due, block.is_ending = self.is_open and block.writes and not block.is_ending, True
         try:
             while is_due:
@@ -462,7 +462,6 @@ class Transaction:
             condition = None
             if not block.is_intact:
                 self._prepare()
-        self._is_switching = True
         journal = self.local.capture.read_journal()
         if condition is None and pieces.fits(replication, block, journal):
             self._close_local()
@@ -486,7 +485,7 @@ class Transaction:
     @_owners
     def roll_back(self) -> None:
         """End the transaction, and forget what has aborted it."""
-        self.block.is_ending = True
+        self._is_switching = self.block.is_ending = True
         if not self._is_forgotten:  # A signal handler may have closed the connection.
             self._end_with(None)
         self.is_open, self.aborted = False, None

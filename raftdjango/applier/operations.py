@@ -124,6 +124,7 @@ class Operations:
                     method(first)
                 position = end
             except SQL_ERRORS as error:
+                self._end_statement()
                 if not self._is_verdict(error):
                     raise
                 raise Rejected(_verdict(first, error)) from error
@@ -134,6 +135,10 @@ class Operations:
         if self.row_count or self.rows:
             return Verdict(VerdictKind.APPLIED, row_count=self.row_count, rows=tuple(self.rows))
         return _APPLIED
+
+    def _end_statement(self) -> None:
+        """The driver leaves a statement under way if it cannot decode a text.  That would fail a later DROP."""
+        self._cursor.execute("")
 
     def _is_verdict(self, error: Exception) -> bool:
         """Whether every node meets this error, also one whose applier is not `bounded`."""
@@ -180,6 +185,7 @@ class Operations:
         try:
             violated = self.references.violation(self._cursor)
         except sqlite3.Error as error:  # A generated column may fail when it is read.
+            self._end_statement()
             if not self._is_verdict(error):
                 raise
             message = message_of(error)

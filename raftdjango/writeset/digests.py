@@ -7,6 +7,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING
 
 from raftdjango.writeset.parts import Statement
+from raftdjango.writeset.raw_text import read_any_text
 from raftdjango.writeset.rows import DIGEST_BYTES, pack_row
 from raftdjango.writeset.virtual_tables import shadow_tables, virtual_tables
 
@@ -37,8 +38,12 @@ def tables_digest(
     """
     cursor = connection.cursor()
     cursor.row_factory = None
-    digest = blake2b(digest_size=DIGEST_BYTES)
     lower = sorted({name.lower() for name in names})
+    return read_any_text(connection, lambda: _digest(cursor, lower, pause))[0]
+
+
+def _digest(cursor: sqlite3.Cursor, lower: list[str], pause: Callable[[], None]) -> bytes:
+    digest = blake2b(digest_size=DIGEST_BYTES)
     digest.update(pack_row(lower))
     for name, exact in sorted(_with_rows(cursor, lower).items()):
         digest.update(pack_row([name]))

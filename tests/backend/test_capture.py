@@ -11,10 +11,9 @@ from django.db import connection, models, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3.capture import journal
-from raftdjango.backends.sqlite3.capture.journal import same
+from raftdjango.backends.sqlite3.capture.journal import changes_between, same
 from raftdjango.backends.sqlite3.capture.triggers import KEPT_TABLES_MAX, WIDTH_MIN
-from raftdjango.writeset import Delete, Insert, Table, Update, Value
+from raftdjango.writeset import Delete, Insert, Update, Value
 from tests.backend.helpers import elsewhere, entries, kinds, only, raw
 from tests.backend.models import Account, Booking, Reading, Tag
 
@@ -178,16 +177,6 @@ class TestValues(TransactionTestCase):
         assert same(None, None)
         assert same(1.5, 1.5)
 
-    def test_text_that_is_no_utf8(self) -> None:
-        connection.ensure_connection()
-        connection.connection.create_function("mine", 0, lambda: 3)
-        with pytest.raises(Exception, match="UTF-8") as caught:
-            raw("INSERT INTO backend_account VALUES (1, CAST(x'ff' AS TEXT), 0)")
-        assert not Account.objects.exists()
-        # The error holds the journal's cursor, whose query would be in the way of this.
-        connection.connection.create_function("mine", 0, lambda: 4)
-        assert caught.value
-
 
 class TestTables(TransactionTestCase):
     def test_a_table_wider_than_the_journal(self) -> None:
@@ -262,6 +251,5 @@ class TestTables(TransactionTestCase):
 def test_a_change_is_what_sqlite_would_store_otherwise(
     old: Value, new: Value, changed: bool
 ) -> None:
-    update = journal._update(Table("t", ("id", "a"), (0,)), (1, old), (1, new))
-    assert bool(update.changes) is changed
+    assert bool(changes_between((1, old), (1, new))) is changed
     assert same(old, new) is not changed

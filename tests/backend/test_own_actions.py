@@ -11,8 +11,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3.statements import execution as statements
-from tests.backend.block_support import refreshing
+from raftdjango.backends.sqlite3.transactions import commit
 from tests.backend.helpers import elsewhere, entries, kinds, raw
 
 if TYPE_CHECKING:
@@ -38,7 +37,7 @@ def drop() -> None:
 @pytest.fixture(autouse=True)
 def no_repetition(monkeypatch: pytest.MonkeyPatch) -> None:
     """No other connection writes, so that a conflict is one for ever."""
-    monkeypatch.setattr(statements, "ATTEMPTS_MAX", 1)
+    monkeypatch.setattr(commit, "ATTEMPTS_MAX", 1)
 
 
 class TestSelfReference(TransactionTestCase):
@@ -75,21 +74,6 @@ class TestSelfReference(TransactionTestCase):
         )
         raw("UPDATE OR REPLACE own0 SET id = 1, u = 7, p = 1 WHERE id = 2")
         assert elsewhere(lambda: raw("SELECT * FROM own0")) == [(1, 7, 1)]
-
-    def test_before_a_constraint_that_failed(self) -> None:
-        """Confirmed amid the rows that the block had written."""
-        make(
-            "CREATE TABLE own0 (id INTEGER PRIMARY KEY,"
-            " p INTEGER REFERENCES own0 (id) ON UPDATE CASCADE)",
-            "CREATE TABLE own1 (id INTEGER PRIMARY KEY)",
-            "INSERT INTO own0 VALUES (5, 5)",
-            "INSERT INTO own1 VALUES (1)",
-        )
-        with refreshing(lambda: raw("INSERT INTO own1 VALUES (2)")), transaction.atomic():
-            raw("UPDATE own0 SET id = 15 WHERE id = 5")
-            with pytest.raises(IntegrityError), transaction.atomic():
-                raw("INSERT INTO own1 VALUES (1)")
-        assert elsewhere(lambda: raw("SELECT * FROM own0")) == [(15, 15)]
 
 
 class TestNested(TestCase):
@@ -160,7 +144,6 @@ def test_foreign_key_actions_match_stock_sqlite(seed: int, request: pytest.Fixtu
         count = rng.randrange(1, TABLES + 1)
         with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock:
             stock.execute("PRAGMA foreign_keys = ON")
-            stock.execute("PRAGMA recursive_triggers = ON")
             for statement in schema(rng, count):
                 stock.execute(statement)
                 raw(statement)

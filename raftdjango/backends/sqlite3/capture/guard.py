@@ -96,6 +96,12 @@ class Guard:
         """Whether foreign keys may have been switched off since this was set to False."""
         self.has_like_pragma = False
         """Whether the project has said if LIKE tells capitals from small letters."""
+        self.wants_recursion = False
+        """Whether the project has switched `PRAGMA recursive_triggers` on."""
+        self.is_recursive = True
+        """Whether that is on now."""
+        self.conflict: str | None = None
+        """While a write replaces rows unseen by triggers: " OR REPLACE", or empty if only tables say so."""
         self.observer: Callable[..., None] | None = None
         """Is told of everything that SQLite asks, while it is set."""
 
@@ -255,6 +261,8 @@ class Guard:
             # From the driver's cache, too: executing this pragma has it compiled anew the next time.
             self.may_lack_foreign_keys |= name == "foreign_keys" and argument is not None
             self.has_like_pragma |= name == "case_sensitive_like"
+            if name == "recursive_triggers" and argument is not None:
+                self.wants_recursion = self.is_recursive = True
             return sqlite3.SQLITE_OK
         if pragmas.is_passed_over(name):
             return sqlite3.SQLITE_IGNORE

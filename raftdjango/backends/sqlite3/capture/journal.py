@@ -12,14 +12,19 @@ import os
 from math import copysign
 from typing import TYPE_CHECKING
 
+from django.db import IntegrityError
+
 from raftdjango.backends.sqlite3.capture.own_actions import in_order
 from raftdjango.backends.sqlite3.capture.triggers import (
+    ASSIGNED,
     DELETED,
     INSERTED,
     NEW,
     OLD,
+    REPLACING,
     STATEMENT,
 )
+from raftdjango.backends.sqlite3.capture.update_notes import gathered
 from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset import (
     Delete,
@@ -35,10 +40,13 @@ from raftdjango.writeset import (
     row_digest,
     unpack_row,
 )
+from raftdjango.writeset.raw_text import RawText
+from raftdjango.writeset.row_statements import row_statement
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from raftdjango.backends.sqlite3.capture.tables import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
 
 
@@ -50,29 +58,47 @@ def statement_of(values: Row) -> Statement:
 
 def operations(journal: Journal) -> Iterator[Operation]:
     """All that the journal holds."""
+    if journal.keys_hold is False:
+        raise IntegrityError("FOREIGN KEY constraint failed")
     old: Row = ()
-    for number, op, values in in_order(journal.entries, journal.specs):
+    assigned: Row = ()
+    conflict: str | None = None
+    change: Insert | Update | Delete
+    for number, op, values in in_order(gathered(journal.entries, journal.specs), journal.specs):
         if op == STATEMENT:
             yield statement_of(values)
             continue
         assert number is not None
         table = journal.specs[number].table
         row = values[: len(table.columns)]
-        if op == OLD:
-            old = row
-        elif op == NEW:
-            yield _update(table, old, row)
-        elif op == INSERTED:
+        if op == INSERTED:
             _key(table, row)
-            yield Insert(table, row)
+            change = Insert(table, row)
+        elif op == NEW:
+            change = _update(journal.specs[number], old, row, assigned)
         elif op == DELETED:
-            yield Delete(table, _key(table, row), row_digest(row))
+            change = Delete(table, _key(table, row), row_digest(row))
+        else:
+            old = row if op == OLD else old
+            assigned = values if op == ASSIGNED else assigned
+            conflict = str(values[0]) if op == REPLACING else conflict
+            continue
+        if conflict is not None or (journal.has_raw_text and RawText in map(type, old + row)):
+            yield row_statement(change, conflict or "", new_pins())
+        else:
+            yield change
+        old, conflict = (), None
 
 
-def _update(table: Table, old: Row, new: Row) -> Update:
-    """An update; with no changes when it wrote what was there, which is then a validated read."""
+def _update(spec: TableSpec, old: Row, new: Row, assigned: Row) -> Update:
+    """An update that fires the same triggers on the nodes as here.  With no changes it is a validated read."""
+    table, changes = spec.table, changes_between(old, new)
     _key(table, new)
-    return Update(table, _key(table, old), row_digest(old), changes_between(old, new))
+    if spec.watched is not None:
+        places = {place for place, _ in changes} | spec.watched.intersection(assigned)
+        unwatched = [at for at in (*table.key, *range(len(new))) if at not in spec.watched]
+        changes = tuple((place, new[place]) for place in sorted(places) or unwatched[:1])
+    return Update(table, _key(table, old), row_digest(old), changes)
 
 
 def changes_between(old: Row, new: Row) -> tuple[tuple[int, Value], ...]:

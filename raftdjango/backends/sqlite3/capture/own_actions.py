@@ -10,7 +10,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3.capture.triggers import DELETED, INSERTED, NEW, OLD, STATEMENT
+from raftdjango.backends.sqlite3.capture.triggers import (
+    DELETED,
+    ENTERS,
+    INSERTED,
+    NEW,
+    OLD,
+    STATEMENT,
+)
 from raftdjango.writeset import row_digest
 
 if TYPE_CHECKING:
@@ -63,7 +70,9 @@ class _Sequence:
                 self._updated(_Update(number, spec.table, old, row, noted=old))
             else:
                 self._steps.append((number, op, values))
-                if op in {INSERTED, DELETED}:
+                if op == ENTERS:  # A row in the way is deleted without a note.
+                    self._images.pop(_identity(spec.table, row), None)
+                elif op in {INSERTED, DELETED}:
                     self._images[_identity(spec.table, row)] = row if op == INSERTED else None
         for step in self._steps:
             if isinstance(step, _Update):

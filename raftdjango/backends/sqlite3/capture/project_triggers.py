@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, pairwise
 from typing import TYPE_CHECKING
 
 from raftdjango.exceptions import NotReplicable
@@ -38,7 +38,7 @@ MEET_CONDITION = (
 END_CONDITION = "DELETE FROM main.raftdjango_lock WHERE name = 'worker'"
 
 _ACTION = re.compile(r"\bON\s+(?:UPDATE|DELETE)\s+(?:CASCADE|SET)\b", re.IGNORECASE)
-_REPLACE = re.compile(r"\bON\s+CONFLICT\s+REPLACE\b", re.IGNORECASE)
+_QUOTE = re.compile("[\"'`]")
 _VERBS = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "SELECT", "WITH"})
 _UNDOES_MORE = frozenset({"ROLLBACK", "FAIL"})
 """What they leave of an entry, or undo beside it, would depend on what else a node applies with it."""
@@ -66,6 +66,11 @@ class ProjectTriggers:
     names_shadow: re.Pattern[str] | None = None
     """Finds the name of a table that only a virtual one may write."""
 
+    def may_fire(self, sql: str) -> bool:
+        """Whether the write may reach a table that has triggers."""
+        text = sql.lower()
+        return any(self.has_actions or _QUOTE.split(name)[0] in text for name in self.tables)
+
 
 def read_triggers(connection: sqlite3.Connection) -> ProjectTriggers:
     """The triggers of a database."""
@@ -92,7 +97,7 @@ def read_triggers(connection: sqlite3.Connection) -> ProjectTriggers:
         filled=frozenset(table for sql in conditional for table in _Trigger(sql).inserted)
         - {name.lower() for name in virtual},
         has_actions=any(_ACTION.search(sql) for _, sql in declared.values()),
-        replaces=any(_REPLACE.search(sql) for _, sql in declared.values()),
+        replaces=any(replaces(sql) for _, sql in declared.values()),
         virtual=virtual,
         uncaptured=virtual | shadows | {name for name in views if name.lower() in tables},
         names_shadow=_any_of(shadows),
@@ -102,6 +107,22 @@ def read_triggers(connection: sqlite3.Connection) -> ProjectTriggers:
 def _any_of(names: Iterable[str]) -> re.Pattern[str] | None:
     alternatives = "|".join(map(re.escape, sorted(names)))
     return re.compile(rf"(?<!\w)(?:{alternatives})(?!\w)", re.IGNORECASE) if alternatives else None
+
+
+def replaces(sql: str) -> bool:
+    """Whether a write, trigger or table says that the rows in the way of another are deleted."""
+    if "replace" not in sql.lower():
+        return False
+    words = ["", *(t.text.upper() if t.kind in {"word", "mark"} else "" for t in tokens(sql)), ""]
+    return any(
+        word == "REPLACE" and (behind == "INTO" or (before in {"OR", "CONFLICT"} and behind != "("))
+        for before, word, behind in zip(words, words[1:], words[2:], strict=False)
+    )
+
+
+def watched_names(sql: str) -> set[str] | None:
+    """The words of a trigger's `UPDATE OF`, in lower case; None unless updates fire it on every node."""
+    return None if CONDITION in sql else _Trigger(sql).watched
 
 
 def makes(sql: str) -> str:
@@ -133,11 +154,16 @@ def replicable(
             f'Not replicable: the trigger "{trigger.name}" writes "{indexed[0]}" on every node, and '
             f"{reason}. Keep the value in a column, and have the trigger take it from there."
         )
+    if indexed and trigger.is_of_view:
+        raise NotReplicable(
+            f'Not replicable: the trigger "{trigger.name}" writes "{indexed[0]}" instead of a view, and no '
+            "row would fire it on the nodes. Put it on the table behind the view."
+        )
     if indexed or not (ordinary or reason):
         return sql
     if refused := unpinnable(sql, in_time_zone=True) or connection.only_here(sql):
         raise NotReplicable(f'Not replicable: the trigger "{trigger.name}": {refused}.')
-    if trigger.replaces:
+    if replaces(sql):
         raise NotReplicable(
             f'Not replicable: the trigger "{trigger.name}" replaces rows, and nothing would tell which '
             "ones were deleted for that. Use INSERT ... ON CONFLICT (...) DO UPDATE."
@@ -199,14 +225,21 @@ class _Trigger:
                 yield word, self._text(place + (3 if following == "OR" else 1)).lower()
 
     @property
-    def replaces(self) -> bool:
-        """Whether rows that are in its way are deleted."""
-        return any(
-            word == "REPLACE" and (self._words[place - 1] == "OR" or following == "INTO")
-            for place, (word, following) in enumerate(
-                zip(self._words, [*self._words[1:], ""], strict=True)
-            )
-        )
+    def _head(self) -> list[str]:
+        return self._words[: self._words.index("ON")] if "ON" in self._words else []
+
+    @property
+    def is_of_view(self) -> bool:
+        """Whether it fires instead of a write of a view."""
+        return ("INSTEAD", "OF") in pairwise(self._head)
+
+    @property
+    def watched(self) -> set[str] | None:
+        """The words between UPDATE and ON; None if another event fires it."""
+        if "UPDATE" not in self._head:
+            return None
+        names = self._tokens[self._head.index("UPDATE") + 1 : len(self._head)]
+        return {name.text.lower().replace('""', '"') for name in names}
 
     def differs(self, made_by_user: AbstractSet[str]) -> str | None:
         """Why it might do something else on another node."""

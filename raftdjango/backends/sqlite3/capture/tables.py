@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, watched_names
 from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset import Table
 from raftdjango.writeset.pinning import has_word
@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 _ACTION = re.compile(r"\bON\s+(UPDATE|DELETE)\b", re.IGNORECASE)
+_TRIGGERS_SQL = (
+    "SELECT sql, tbl_name = ? COLLATE NOCASE FROM main.sqlite_master WHERE type = 'trigger'"
+)
 
 
 def quote(name: str) -> str:
@@ -47,6 +50,10 @@ class TableSpec:
     """Places of the columns in which SQLite makes numbers of texts that look like some."""
     real: frozenset[int] = frozenset()
     """Of these, the ones in which integers become floats, and not the other way round."""
+    amid_triggers: bool = False
+    """Whether the database has triggers, on any table."""
+    watched: frozenset[int] | None = None
+    """If updates fire triggers on every node: the places of the columns that their `UPDATE OF` names."""
 
     @property
     def name(self) -> str:
@@ -98,17 +105,21 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
     table = Table(name, tuple(columns), key)
     lone = key[0] if len(key) == 1 else None
     unique, others = _unique(connection, name, columns)
+    triggers = connection.execute(_TRIGGERS_SQL, (name,)).fetchall()
     return TableSpec(
         table=table,
         autoincrement=has_word(sql, "autoincrement"),
         rowid_key=columns[lone] if lone is not None and types[lone] == "INTEGER" else None,
         types={column: declared.upper() for _, column, declared, *_ in described},
         defaults={row[1]: row[4] for row in described if row[4] is not None},
-        has_actions=_ACTION.search(sql) is not None or _changes_by_triggers(connection),
+        has_actions=_ACTION.search(sql) is not None
+        or any(CONDITION in text for text, _ in triggers),
         kept_unique=frozenset(range(len(columns)) if others else chain(key, *unique)),
         resolves_conflicts=has_word(sql, "conflict"),
         numeric=frozenset(place for place, kind in enumerate(types) if _is_numeric(kind)),
         real=frozenset(place for place, kind in enumerate(types) if _is_real(kind)),
+        amid_triggers=bool(triggers),
+        watched=_watched([text for text, is_own in triggers if is_own], columns),
     )
 
 
@@ -121,12 +132,10 @@ def _is_numeric(declared: str) -> bool:
     return declared not in {"", "ANY"} and not any(word in declared for word in others)
 
 
-def _changes_by_triggers(connection: sqlite3.Connection) -> bool:
-    found = connection.execute(
-        "SELECT 1 FROM main.sqlite_master WHERE type = 'trigger' AND instr(sql, ?) LIMIT 1",
-        (CONDITION,),
-    )
-    return bool(found.fetchall())
+def _watched(triggers: list[str], columns: list[str]) -> frozenset[int] | None:
+    lists = [names for names in map(watched_names, triggers) if names is not None]
+    places = (at for names in lists for at, name in enumerate(columns) if name.lower() in names)
+    return frozenset(places) if lists else None
 
 
 def _is_real(declared: str) -> bool:

@@ -9,7 +9,9 @@ and the RELEASE of an outermost savepoint, on a connection that changed somethin
 from __future__ import annotations
 
 import re
+import sqlite3
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.backends.sqlite3.capture.guard import JOURNAL, Guard
@@ -18,11 +20,14 @@ from raftdjango.backends.sqlite3.capture.project_triggers import (
     MEET_CONDITION,
     ProjectTriggers,
     read_triggers,
+    replaces,
     replicable,
 )
 from raftdjango.backends.sqlite3.capture.tables import TableSpec, quote, read_spec
 from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset.pinning import Pinning
+from raftdjango.writeset.raw_text import read_any_text
+from raftdjango.writeset.row_statements import foreign_keys_hold
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -41,7 +46,12 @@ KEPT_TABLES_MAX = 24
 """Tables whose triggers outlive a transaction; with very many, opening a connection would be slow."""
 
 INSERTED, OLD, NEW, DELETED, STATEMENT = "I", "O", "N", "D", "S"
-_REPLACES = re.compile(r"\b(?:OR\s+REPLACE|REPLACE\s+INTO)\b", re.IGNORECASE)
+BEGUN, ASSIGNED, ENTERS = "B", "A", "E"
+"""Notes of a key: an update of its row begins, assigns a column, or is about to move a row there."""
+REPLACING = "R"
+"""The next row may have replaced others that the journal does not know.  The note holds its conflict clause."""
+_CONFLICT = "raftdjango_conflict"
+"""The SQL function that tells capture triggers this clause."""
 
 
 class Journal(NamedTuple):
@@ -49,6 +59,14 @@ class Journal(NamedTuple):
 
     entries: Sequence[tuple[int | None, str, Row]]
     specs: dict[int, TableSpec]
+    has_raw_text: bool = False
+    keys_hold: bool | None = None
+    """Whether foreign keys hold, in the rare case that the appliers cannot tell."""
+
+    @property
+    def needs_no_foreign_keys(self) -> bool:
+        """Whether they are checked, and all that their actions did is noted."""
+        return bool(self.keys_hold) and all(op != STATEMENT for _, op, _ in self.entries)
 
 
 class Capture:
@@ -67,7 +85,6 @@ class Capture:
         self.unexecuted: dict[tuple[str, str], Quoted | None] = {}
         """By verb and table, whether such writes may travel unexecuted under the present specs."""
         self._project: ProjectTriggers | None = None
-        self._recursive = True
         self._wanted: dict[str, None] = {}
         self._width = WIDTH_MIN
         self._cookie = -1
@@ -89,7 +106,12 @@ class Capture:
     def _prepare(self) -> None:
         """Make the journal; not before it is needed, since most connections only read."""
         columns = ", ".join(f"c{position}" for position in range(self._width))
+        conflict = partial(
+            getattr, self.guard, "conflict"
+        )  # It must not keep the connection alive.
         with self.guard.unlocked():
+            # By the driver's own method, so that it does not count as one of the project's.
+            sqlite3.Connection.create_function(self.connection, _CONFLICT, 0, conflict)
             self.connection.execute(f"CREATE TEMP TABLE {PARENT} (id INTEGER PRIMARY KEY)")
             self.connection.execute(
                 f"CREATE TEMP TABLE {JOURNAL} (seq INTEGER PRIMARY KEY, spec INTEGER, op,"
@@ -228,28 +250,11 @@ class Capture:
         number = self._next_number
         self._next_number += 1
         self.specs[number] = spec
-        old, new = (
-            ", ".join(f"{image}.{quote(column)}" for column in spec.table.columns)
-            for image in ("OLD", "NEW")
-        )
-        names = ", ".join(f"c{position}" for position in range(len(spec.table.columns)))
-
-        def note(op: str, values: str) -> str:
-            return (
-                f"INSERT INTO {JOURNAL} (spec, op, guard, {names})"
-                f" VALUES ({number}, '{op}', 1, {values});"
-            )
-
-        bodies = {
-            "INSERT": note(INSERTED, new),
-            "UPDATE": note(OLD, old) + " " + note(NEW, new),
-            "DELETE": note(DELETED, old),
-        }
         with self.guard.unlocked():
-            for event, body in bodies.items():
+            for name, (event, body) in _triggers(number, spec).items():
                 self.connection.execute(
-                    f"CREATE TEMP TRIGGER {TRIGGER_PREFIX}{number}_{event.lower()}"
-                    f" AFTER {event} ON main.{quote(spec.name)} BEGIN {body} END"
+                    f"CREATE TEMP TRIGGER {TRIGGER_PREFIX}{number}_{name} {event}"
+                    f" ON main.{quote(spec.name)} BEGIN {body} END"
                 )
         self.installed[spec.name] = spec
         self._made_triggers = True
@@ -330,13 +335,19 @@ class Capture:
         if project.conditional:
             with self.guard.unlocked():
                 self.connection.execute(MEET_CONDITION)
-        # As SQLite does by default, no trigger of the project's fires itself.  But only where it might,
-        # SQLite has triggers see the rows that a REPLACE deletes.
-        recursive = not project.conditional or project.replaces or _REPLACES.search(sql) is not None
-        if recursive is not self._recursive:
+        # Only with recursion do capture triggers see the rows that a REPLACE deletes.  The project's must not
+        # see them, as on stock SQLite.  So if both may fire, each node replaces these rows for itself.
+        recursive, self.guard.conflict = not project.tables or self.guard.wants_recursion, None
+        if not recursive and ((says_so := replaces(sql)) or project.replaces):
+            recursive = not project.may_fire(sql)
+            self.guard.conflict = None if recursive else " OR REPLACE" if says_so else ""
+        self._set_recursion(on=recursive)
+
+    def _set_recursion(self, *, on: bool) -> None:
+        if on is not self.guard.is_recursive:
             with self.guard.unlocked():
-                self.connection.execute(f"PRAGMA recursive_triggers = {int(recursive)}")
-            self._recursive = recursive
+                self.connection.execute(f"PRAGMA recursive_triggers = {int(on)}")
+            self.guard.is_recursive = on
 
     def replicable_trigger(self, sql: str) -> str:
         """In a transaction: a CREATE TRIGGER as it has to be executed."""
@@ -344,6 +355,9 @@ class Capture:
 
     def let_rest(self) -> None:
         """In a transaction: have them do what they do on every node, and nothing else."""
+        self.guard.conflict = None
+        if self.project.tables:
+            self._set_recursion(on=False)
         if self.project.conditional:
             with self.guard.unlocked():
                 self.connection.execute(END_CONDITION)
@@ -368,17 +382,28 @@ class Capture:
 
     def entries(self) -> list[tuple[int | None, str, Row]]:
         """What was noted, in order: spec number, what happened, values."""
-        if not self._prepared:
-            return []
-        # The table is at least `WIDTH_MIN` wide, and fetching its NULLs would take most of the time.
-        width = max([4, *(len(spec.table.columns) for spec in self.specs.values())])
-        columns = ", ".join(f"c{position}" for position in range(min(width, self._width)))
-        rows = self.connection.rows(f"SELECT spec, op, {columns} FROM temp.{JOURNAL} ORDER BY seq")
-        return [(row[0], row[1], row[2:]) for row in rows]
+        return list(self._read().entries)
 
     def read_journal(self) -> Journal:
         """The entries, and the specs that they name: a rollback forgets both."""
-        return Journal(self.entries(), dict(self.specs))
+        journal = self._read()
+        may_replace = any(spec.amid_triggers for spec in self.specs.values())
+        has_replaced = may_replace and any(op == REPLACING for _, op, _ in journal.entries)
+        if not ((journal.has_raw_text or has_replaced) and self.minds_foreign_keys()):
+            return journal
+        written = {self.specs[number].name for number, _, _ in journal.entries if number}
+        return journal._replace(keys_hold=foreign_keys_hold(self.connection, written))
+
+    def _read(self) -> Journal:
+        if not self._prepared:
+            return Journal([], {})
+        # The table is at least `WIDTH_MIN` wide, and fetching its NULLs would take most of the time.
+        width = max([4, *(len(spec.table.columns) for spec in self.specs.values())])
+        columns = ", ".join(f"c{position}" for position in range(min(width, self._width)))
+        sql = f"SELECT spec, op, {columns} FROM temp.{JOURNAL} ORDER BY seq"
+        with self.connection.lock:
+            rows, is_raw = read_any_text(self.connection, lambda: self.connection.rows(sql))
+        return Journal([(row[0], row[1], row[2:]) for row in rows], dict(self.specs), is_raw)
 
     def clear(self) -> None:
         """Forget what was noted (inside Django's `TestCase`, where no ROLLBACK does it)."""
@@ -386,3 +411,37 @@ class Capture:
             return
         with self.guard.unlocked():
             self.connection.execute(f"DELETE FROM temp.{JOURNAL}")
+
+
+def _triggers(number: int, spec: TableSpec) -> dict[str, tuple[str, str]]:
+    """The event and the body of each capture trigger of a table, by the end of its name."""
+    table = spec.table
+
+    def note(op: str, values: dict[int, str], where: str = "") -> str:
+        names, row = ", ".join(f"c{place}" for place in values), ", ".join(values.values())
+        row = f"{number}, '{op}', 1, {row}"
+        source = f"SELECT {row} WHERE {where}" if where else f"VALUES ({row})"
+        return f"INSERT INTO {JOURNAL} (spec, op, guard, {names}) {source};"
+
+    old, new = (
+        {place: f"{image}.{quote(column)}" for place, column in enumerate(table.columns)}
+        for image in ("OLD", "NEW")
+    )
+    old_key, new_key = ({place: image[place] for place in table.key} for image in (old, new))
+    clause = before = ""
+    if spec.amid_triggers:
+        unseen = f"{_CONFLICT}() NOT NULL" if spec.resolves_conflicts else f"{_CONFLICT}() != ''"
+        moves = " OR ".join(f"{old[at]} IS NOT {new[at]}" for at in table.key)
+        clause = note(REPLACING, {0: f"{_CONFLICT}()"}, unseen)
+        before = note(BEGUN + REPLACING, old_key, unseen)
+        before += note(ENTERS, new_key, f"{unseen} AND ({moves})")
+    triggers = {
+        "insert": ("AFTER INSERT", clause + note(INSERTED, new)),
+        "update": ("AFTER UPDATE", clause + note(OLD, old) + note(NEW, new)),
+        "delete": ("AFTER DELETE", note(DELETED, old)),
+        "begin": ("BEFORE UPDATE", before + (note(BEGUN, old_key) if spec.watched else "")),
+    }
+    for place in spec.watched or ():
+        event = f"AFTER UPDATE OF {quote(table.columns[place])}"
+        triggers[f"of_{place}"] = event, note(f"{ASSIGNED}{place}", old_key)
+    return {name: trigger for name, trigger in triggers.items() if trigger[1]}

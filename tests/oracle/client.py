@@ -17,6 +17,7 @@ from django.db import connection
 from django.test import override_settings
 
 from raftdjango import transaction
+from raftdjango.backends.sqlite3.transactions import pieces
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.consistency import last_write
@@ -74,6 +75,8 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> N
     file = f"file:{connection.settings_dict['NAME']}?mode=ro"
     with (
         override_settings(RAFTDJANGO=settings.RAFTDJANGO | SETTINGS[round_.faults]),
+        # Small inserts travel in pieces too; but not where keys have to be in commit order.
+        nullcontext() if round_.faults == "none" else mock.patch.object(pieces, "PIECE_ROWS", 25),
         closing(sqlite3.connect(file, uri=True)) as local,
         open(journal, "a", buffering=1) as lines,  # noqa: PTH123
     ):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 Contents = dict[str, Counter[str]]
 IGNORING = ("oracle_event", "oracle_book_tags")
-"""An ignored INSERT into these tables uses up a key on stock SQLite, but not in the cluster."""
+"""Ignored inserts use up keys of these tables, and the cluster need not leave the same gaps."""
 UNTOLD = (*IGNORING, "oracle_audit")
 """Programs are not told all keys of these tables, so the judge cannot give them."""
 
@@ -24,7 +24,8 @@ def copy_for_judge(database: Path, to: Path) -> None:
         source.backup(copy)
         counters = copy.execute(
             "SELECT name, max(seq) FROM (SELECT name, seq FROM sqlite_sequence "
-            "UNION SELECT table_name, next_key - 1 FROM raftdjango_key) GROUP BY name"
+            "UNION SELECT table_name, next_key - 1 FROM raftdjango_key) "
+            "WHERE name IN (SELECT name FROM sqlite_master WHERE sql GLOB '*AUTOINCREMENT*') GROUP BY name"
         ).fetchall()
         copy.execute("DELETE FROM sqlite_sequence")
         copy.executemany("INSERT INTO sqlite_sequence VALUES (?, ?)", counters)
@@ -53,7 +54,8 @@ def contents(database: sqlite3.Connection, *, all_keys: bool) -> Contents:
         queries.setdefault(table, f"SELECT {', '.join(shown)} FROM {table}")
     if all_keys:
         queries["sequences"] = (
-            f"SELECT * FROM sqlite_sequence WHERE name GLOB 'oracle_*' AND seq AND name NOT IN {IGNORING}"
+            "SELECT * FROM sqlite_sequence "
+            f"WHERE name GLOB 'oracle_*' AND seq AND name NOT IN {keyless}"
         )
     found = {name: Counter(map(ascii, database.execute(sql))) for name, sql in queries.items()}
     for table in ("oracle_text", "oracle_search"):

@@ -125,6 +125,15 @@ class Note(Keyed):
     body = models.TextField()
 
 
+class Part(Keyed):
+    """Raw SQL makes this table, without AUTOINCREMENT: SQLite reuses its deleted keys."""
+
+    pair = models.TextField(null=True)
+
+    class Meta:
+        managed = False
+
+
 class Audit(models.Model):
     what = models.TextField()
 

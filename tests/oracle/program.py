@@ -70,7 +70,8 @@ class Program:
 
     def run(self) -> None:
         Key.give = self.give
-        shape = self.random.choices([self._block, self._statement, self._migration], [64, 33, 3])[0]
+        shapes = {self._block: 60, self._statement: 33, self._manual: 4, self._migration: 3}
+        (shape,) = self.random.choices(list(shapes), list(shapes.values()))
         try:
             shape()
         except Exception as error:
@@ -88,6 +89,16 @@ class Program:
     def _migration(self) -> None:
         with connection.schema_editor() as editor:
             self._tell("migrate", schema.migrate(editor, self.random))
+
+    def _manual(self) -> None:
+        transaction.set_autocommit(False)
+        try:
+            self._step("spend")  # Python's driver begins a transaction only for a write.
+            self._catching("savepoint", lambda: self._block(depth=1))
+            transaction.commit()
+        finally:
+            transaction.rollback()
+            transaction.set_autocommit(True)
 
     def _block(self, depth: int = 0) -> None:
         with transaction.atomic(savepoint=bool(self.n(8))):

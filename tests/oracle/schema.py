@@ -16,6 +16,9 @@ _UNINDEX = (
 )
 RAW = [
     "CREATE TABLE oracle_pair (name TEXT PRIMARY KEY, value) WITHOUT ROWID",
+    "CREATE TABLE oracle_part (id INTEGER PRIMARY KEY, "
+    "pair REFERENCES oracle_pair ON DELETE CASCADE ON UPDATE CASCADE)",
+    "CREATE VIEW oracle_view AS SELECT name, uses, body FROM oracle_tag LEFT JOIN oracle_note ON label = name",
     "CREATE VIRTUAL TABLE oracle_text USING fts5(body)",
     "CREATE VIRTUAL TABLE oracle_search USING fts5(body, content=oracle_note, content_rowid=id)",
     "CREATE TRIGGER oracle_refuse BEFORE INSERT ON oracle_note WHEN new.body LIKE 'a %' "
@@ -34,7 +37,7 @@ RAW = [
 def create() -> None:
     with connection.schema_editor() as editor:
         for model in apps.get_app_config("oracle").get_models():
-            if not model._meta.proxy:
+            if model._meta.managed and not model._meta.proxy:
                 editor.create_model(model)
         for sql in RAW:
             editor.execute(sql, None)

@@ -25,6 +25,7 @@ from tests.oracle.models import (
     Note,
     Novel,
     Pamphlet,
+    Part,
     Sample,
     Stamp,
     Tag,
@@ -100,6 +101,13 @@ def upsert_tags(p: Program) -> Any:
     )
 
 
+def execute_many(p: Program) -> Any:
+    with connection.cursor() as cursor:
+        pairs = [(p.name(), p.one(*LOOSE)) for _ in range(3)]
+        cursor.executemany("INSERT INTO oracle_pair VALUES (%s, %s)", p.one(pairs, iter(pairs)))
+        return cursor.rowcount
+
+
 CREATING: dict[str, Step] = {
     "create author": lambda p: Author.objects.create(name=p.name(), mentor_id=p.one(None, None, p.key(Author))).pk,
     "create authors": lambda p: [a.pk for a in Author.objects.bulk_create([Author(name=p.name()) for _ in range(2)])],
@@ -109,6 +117,7 @@ CREATING: dict[str, Step] = {
     "create bookings": lambda p: [b.pk for b in Booking.objects.bulk_create([Booking(hour=p.n(12)) for _ in range(3)], batch_size=p.one(2, None))],
     "create code": lambda p: Code.objects.create(text=p.word()).pk,
     "create note": lambda p: Note.objects.create(label=p.name(), body=p.words()).pk,
+    "create part": lambda p: Part.objects.create(pair=p.one(None, p.word())).pk,
     "create sample": create_sample,
     "insert raw": insert_raw,
 }  # fmt: skip
@@ -120,7 +129,7 @@ SINGLE: dict[str, Step] = {
     "create loan": lambda p: Loan.objects.create(id=UUID(int=p.n(9)), book_id=p.key(Book), reader_id=p.key(Author)).pk,
     "create event": lambda p: event(p).save(),
     "create events": lambda p: len(Event.objects.bulk_create([event(p) for _ in range(4)], ignore_conflicts=bool(p.n(2)))),
-    "create many events": lambda p: len(Event.objects.bulk_create([Event(kind=p.n(2)) for _ in range(p.one(9, 9, 9, 700))])),
+    "create many events": lambda p: len(Event.objects.bulk_create([Event(kind=p.n(2)) for _ in range(p.one(9, 60, 60, 700))])),
     "copy events": lambda p: sql("INSERT INTO oracle_event(kind) SELECT hour %% 6 FROM oracle_booking ORDER BY id LIMIT 3"),
     "upsert tags": upsert_tags,
     "spend": lambda p: Author.objects.filter(pk=p.key(Author)).update(credit=F("credit") - p.n(6) + 2),
@@ -143,9 +152,14 @@ SINGLE: dict[str, Step] = {
     "delete rows": lambda p: p.one(Booking, Sample, Note, Code).objects.filter(pk__lte=p.key(p.one(Booking, Sample, Note))).delete(),
     "delete hour": lambda p: Booking.objects.filter(hour__gte=p.n(12)).delete(),
     "delete events": lambda p: Event.objects.filter(kind__lte=p.n(6)).delete(),
-    "delete all": lambda p: p.one(Audit, Loan, Cell, Stamp, Code, Sample).objects.all().delete(),
+    "delete all": lambda p: p.one(Audit, Part, Loan, Cell, Stamp, Code, Sample).objects.all().delete(),
     "delete raw": lambda p: sql("DELETE FROM oracle_author WHERE name = %s", p.word()),
     "put pair": lambda p: sql(f"INSERT OR {p.one('REPLACE', 'IGNORE', 'ABORT')} INTO oracle_pair VALUES (%s, %s)", p.word(), p.one(*LOOSE)),
+    "put pairs": lambda p: sql("INSERT OR FAIL INTO oracle_pair VALUES (%s, 1), (%s, 2)", p.name(), p.word()),
+    "execute many": execute_many,
+    "rename pair": lambda p: sql("UPDATE oracle_pair SET name = %s WHERE name = %s", p.name(), p.word()),
+    "add parts": lambda p: sql("INSERT INTO oracle_part(pair) SELECT name FROM oracle_pair WHERE name > %s ORDER BY 1 LIMIT 2", p.word()),
+    "add part": lambda p: sql("INSERT INTO oracle_part(pair) VALUES (%s) RETURNING id", p.word()),
     "upsert pair": lambda p: sql("INSERT INTO oracle_pair VALUES (%s, %s) ON CONFLICT DO UPDATE SET value = excluded.value RETURNING *", p.word(), p.one(*LOOSE)),
     "delete pairs": lambda p: sorted(sql("DELETE FROM oracle_pair WHERE name > %s RETURNING name", p.word())),
     "replace name": lambda p: sql("UPDATE OR REPLACE oracle_author SET name = %s WHERE id = %s", p.word(), p.key(Author)),
@@ -161,7 +175,7 @@ SINGLE: dict[str, Step] = {
     "iterate": lambda p: list(Booking.objects.order_by("pk").values_list().iterator(2)),
     "rank": lambda p: rows(Author.objects.annotate(place=Window(Rank(), order_by="credit"), writes=Exists(Book.objects.filter(author=OuterRef("pk"))))),
     "look into json": lambda p: rows(Sample.objects.filter(Q(data__has_key="a") | Q(day__year=2024))),
-    "select star": lambda p: sql(f"SELECT * FROM oracle_{p.one('author', 'cell', 'pair')} ORDER BY 1, 2"),
+    "select star": lambda p: sql(f"SELECT * FROM oracle_{p.one('author', 'cell', 'pair', 'part', 'view')} ORDER BY 1, 2"),
     "compare loose": compare_loose,
     "read slowly": lambda p: sql(f"SELECT count(*), ({SLOW}) FROM oracle_booking"),
 }  # fmt: skip
@@ -250,11 +264,25 @@ def cascade(p: Program) -> Any:
     return sorted(query.delete()[1].items())
 
 
-def execute_many(p: Program) -> Any:
-    with connection.cursor() as cursor:
-        pairs = [(p.name(), p.one(*LOOSE)) for _ in range(3)]
-        cursor.executemany("INSERT INTO oracle_pair VALUES (%s, %s)", p.one(pairs, iter(pairs)))
-        return cursor.rowcount
+def upsert_events(p: Program) -> Any:
+    """The keys that it is told must name its rows, also after a replay."""
+    events = [Event(kind=p.n(6), code=code) for code in p.random.sample(range(20), 3)]
+    Event.objects.bulk_create(
+        events, update_conflicts=True, update_fields=["kind"], unique_fields=["code"]
+    )
+    return [Event.objects.values_list("kind", "code").get(pk=each.pk) for each in events]
+
+
+def ask_driver(p: Program) -> Any:
+    return insert_raw(p), sql("SELECT last_insert_rowid(), changes()")
+
+
+def cast_blob(p: Program) -> Any:
+    """The text that is no UTF-8 is gone again before any query could meet it."""
+    with transaction.atomic():
+        samples = Sample.objects.filter(pk=p.key(Sample))
+        samples.update(blob=b"\xff")
+        return samples.update(text=Cast("blob", TextField())), samples.update(text=None)
 
 
 def stamp(p: Program) -> Any:
@@ -269,9 +297,9 @@ def hook(p: Program) -> None:
 COMPOUND: dict[str, Step] = {
     step.__name__.replace("_", " "): step
     for step in (
-        *(book_if_free, next_number, add_one, save_novel, copy_sample, update_in_bulk, tag_book),
-        *(change_while_iterating, family, prefetch, get_or_create, cascade, execute_many, stamp),
-        hook,
+        book_if_free, next_number, add_one, save_novel, copy_sample, update_in_bulk,
+        change_while_iterating, tag_book, family, prefetch, get_or_create, cascade, upsert_events,
+        ask_driver, cast_blob, stamp, hook,
     )
-}
+}  # fmt: skip
 """These have several statements, so only a block makes them one transaction."""

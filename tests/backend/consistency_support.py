@@ -33,7 +33,7 @@ class Clock:
 
 
 class Node:
-    """This machine's node, which lags behind the others until it is asked to catch up."""
+    """This machine's node, which lags behind the others until it is asked to catch up, or for the write lock."""
 
     def __init__(self) -> None:
         self.asked: list[float] = []
@@ -42,16 +42,24 @@ class Node:
         """What others did and this machine does not show yet."""
         self.down = False
         self.client = connection.replication.client
-        self._refresh = self.client.refresh
+        self._refresh, self._lock = self.client.refresh, self.client.lock
 
     def refresh(self, *, timeout_s: float) -> int:
         self.asked.append(timeout_s)
+        self._catch_up()
+        return self._refresh(timeout_s=timeout_s)
+
+    def lock(self, take: Any, *, timeout_s: float) -> Any:
+        if not take.rows:
+            self._catch_up()
+        return self._lock(take, timeout_s=timeout_s)
+
+    def _catch_up(self) -> None:
         if self.down:
             raise ClusterUnavailable("Nothing was written: no raftnode answers.")
         meanwhile, self.meanwhile = self.meanwhile, []
         for change in meanwhile:
             elsewhere(change)
-        return self._refresh(timeout_s=timeout_s)
 
     def behind(self, change: Callable[[], Any]) -> None:
         """Another node has committed this."""
@@ -73,6 +81,7 @@ def node(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Node:
     connection.ensure_connection()
     node = Node()
     monkeypatch.setattr(node.client, "refresh", node.refresh, raising=False)
+    monkeypatch.setattr(node.client, "lock", node.lock, raising=False)
     Account.objects.create(name="ada")
     node.behind(lambda: Account.objects.filter(name="ada").update(balance=7))
     return node

@@ -1,4 +1,4 @@
-"""Statements outside blocks: executed again after a conflict, final only on a fresh view."""
+"""Statements outside of blocks, which are executed again after a conflict, and what a commit can raise."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 from django.test.utils import isolate_apps
 
-from raftdjango.backends.sqlite3.statements import execution as statements
+from raftdjango.applier import LogEntry
+from raftdjango.backends.sqlite3.transactions import commit
 from raftdjango.client import Outcome
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -20,9 +21,10 @@ from raftdjango.exceptions import (
     TransactionConflict,
     TransactionTooLarge,
 )
+from raftdjango.testing import consensus
 from raftdjango.writeset import Verdict, VerdictKind
 from tests.backend.helpers import elsewhere, entries, far_key, kinds, raw, together
-from tests.backend.models import Account, Booking
+from tests.backend.models import Account, Booking, Tag
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -37,6 +39,8 @@ def before_each(method: str, action: Callable[[int], Any]) -> Iterator[list[int]
 
     def wrapped(*args: Any, **kwargs: Any) -> Any:
         calls.append(len(calls) + 1)
+        if method == "propose":
+            client.unlock(args[0])  # The write lock is lost on the way.
         action(len(calls))
         return original(*args, **kwargs)
 
@@ -87,7 +91,7 @@ class TestConflicts(TransactionTestCase):
 
     def test_a_bounded_number_of_times(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(statements, "ATTEMPTS_MAX", 3)
+            patch.setattr(commit, "ATTEMPTS_MAX", 3)
 
             def interfere(call: int) -> None:
                 elsewhere(lambda: Account.objects.filter(name="ada").update(balance=100 + call))
@@ -122,98 +126,63 @@ def raw_function(value: str) -> Any:
     return Lower(Value(value))
 
 
-class TestStaleViews(TransactionTestCase):
-    """`refresh()` brings what the node had not applied yet."""
+class TestDeposedLeader(TransactionTestCase):
+    """A transaction that proposes nothing asks whether the leader that granted its lock still leads."""
 
-    def test_no_row_is_said_on_a_fresh_view_only(self) -> None:
+    def setUp(self) -> None:
+        Tag.objects.create(slug="in the first term")
+
+    @contextmanager
+    def deposed(self, meanwhile: Callable[[], Any]) -> Iterator[None]:
+        """The answer brings a write of a later term."""
+
         def arrive(call: int) -> None:
-            elsewhere(lambda: Account.objects.create(name="ada"))
+            if call == 1:
+                patch.setattr(
+                    consensus, "LogEntry", lambda index, _, *rest: LogEntry(index, 2, *rest)
+                )
+                elsewhere(meanwhile)
 
-        with before_each("refresh", arrive) as calls:
-            increment()
-        assert calls == [1]
+        with pytest.MonkeyPatch.context() as patch, before_each("refresh", arrive):
+            yield
+
+    def test_a_row_that_was_missing_is_found(self) -> None:
+        with self.deposed(lambda: Account.objects.create(name="ada")):
+            assert increment() == 1
         assert balance() == 1
 
-    def test_no_row_on_a_fresh_view_is_no_row(self) -> None:
-        with before_each("refresh", lambda call: None) as calls, entries() as found:
-            assert increment() == 0
-        assert calls == [1]
-        assert not found
-
-    def test_a_constraint_is_said_to_fail_on_a_fresh_view_only(self) -> None:
+    def test_a_value_that_was_taken_is_free(self) -> None:
         Account.objects.create(name="ada")
-
-        def leave(call: int) -> None:
-            elsewhere(lambda: Account.objects.filter(name="ada").delete())
-
-        with before_each("refresh", leave) as calls:
+        with self.deposed(lambda: Account.objects.all().delete()):
             raw("INSERT INTO backend_account VALUES (9, 'ada', lower(7))")
-        assert calls == [1]
         assert Account.objects.get().pk == 9
 
-    def test_a_constraint_on_a_fresh_view_fails(self) -> None:
+    def test_a_caught_error_that_no_longer_holds_is_a_conflict(self) -> None:
+        Account.objects.create(name="ada")
+        with (
+            self.deposed(lambda: Account.objects.all().delete()),
+            pytest.raises(TransactionConflict),
+            transaction.atomic(),
+            pytest.raises(IntegrityError),
+            transaction.atomic(),
+        ):
+            Account.objects.create(name="ada")
+
+    def test_under_the_same_leader_no_row_and_a_taken_value_are_final(self) -> None:
+        with before_each("refresh", lambda call: None) as calls, entries() as found:
+            assert increment() == 0
+        assert (calls, found) == ([1], [])
         Account.objects.create(name="ada")
         with before_each("refresh", lambda call: None) as calls, pytest.raises(IntegrityError):
             raw("INSERT INTO backend_account VALUES (9, 'ada', lower(7))")
         assert calls == [1]
 
-    def test_a_caught_error_from_a_stale_view_aborts_the_block(self) -> None:
-        Account.objects.create(name="ada")
-
-        def leave(call: int) -> None:
-            if call == 2:  # At commit: the first one comes before the error.
-                elsewhere(lambda: Account.objects.filter(name="ada").delete())
-
-        with (
-            before_each("refresh", leave),
-            pytest.raises(TransactionConflict),
-            transaction.atomic(),
-        ):
-            with pytest.raises(IntegrityError), transaction.atomic():
-                Account.objects.create(name="ada")
-            Account.objects.create(name="bob")
-        assert not Account.objects.exists()
-
-    def test_a_block_commits_if_its_caught_error_holds_on_a_fresh_view(self) -> None:
-        """Others wrote meanwhile, but the constraint fails all the same."""
-        Account.objects.create(name="ada")
-
-        def bystander(call: int) -> None:
-            elsewhere(lambda: Account.objects.create(name=f"carl {call}"))
-
-        with before_each("refresh", bystander), transaction.atomic():
-            with pytest.raises(IntegrityError), transaction.atomic():
-                Account.objects.create(name="ada")
-            Account.objects.create(pk=far_key(), name="bob")
-        assert {each.name for each in Account.objects.all()} == {"ada", "bob", "carl 1", "carl 2"}
-
-    def test_a_blocks_first_write_that_changes_no_row(self) -> None:
-        def arrive(call: int) -> None:
-            elsewhere(lambda: Booking.objects.create(account=ada, amount=7))
-
-        ada = Account.objects.create(name="ada")
-        with before_each("refresh", arrive):
-            assert Booking.objects.filter(account=ada, amount__gt=0).delete()[0] == 1
-
-    def test_after_a_query_only_a_missing_key_is_worth_letting_others_write(self) -> None:
-        for mode, rows, refreshes in (
-            (None, Account.objects.filter(pk=0), [1]),
-            (None, Account.objects.filter(balance__lt=0), []),
-            ("IMMEDIATE", Account.objects.filter(pk=0), []),
-        ):
-            with (
-                mock.patch.object(connection, "transaction_mode", mode),
-                before_each("refresh", lambda call: None) as calls,
-                transaction.atomic(),
-            ):
-                Account.objects.count()
-                rows.update(balance=1)
-            assert calls == refreshes
-
-    def test_a_block_without_errors_asks_for_no_refresh(self) -> None:
+    def test_a_block_that_proposes_does_not_ask(self) -> None:
         with before_each("refresh", lambda call: None) as calls, transaction.atomic():
+            assert increment() == 0
             Account.objects.create(name="ada")
-            Account.objects.create(name="bob")
+            with pytest.raises(IntegrityError), transaction.atomic():
+                Account.objects.create(name="ada")
         assert calls == []
 
 
@@ -240,27 +209,15 @@ class OrFail:
             with pytest.raises(IntegrityError):
                 raw(self.insert.replace("INSERT OR FAIL", verb))
             assert not Account.objects.exists()
+
+    def test_executemany_keeps_the_executions_before_its_error(self) -> None:
+        sql = 'INSERT INTO "backend_account" ("name", "balance") VALUES (%s, %s)'
         with pytest.raises(IntegrityError), connection.cursor() as cursor:
-            cursor.executemany(
-                "INSERT OR FAIL INTO backend_account (name, balance) VALUES (%s, 1)",
-                [["a"], ["b"], ["a"]],
-            )
-        assert not Account.objects.exists()
+            cursor.executemany(sql, [(name, 1) for name in "abac"])
+        assert set(Account.objects.values_list("name", flat=True)) == {"a", "b"}
 
 
 class TestOrFail(OrFail, TransactionTestCase):
-    def test_the_error_is_said_on_a_fresh_view_only(self) -> None:
-        Account.objects.create(name="a", balance=0)
-
-        def remove(number: int) -> None:
-            elsewhere(lambda: Account.objects.all().delete())
-
-        sql = "INSERT OR FAIL INTO backend_account (name, balance) VALUES ('b', 1), ('a', 1)"
-        with before_each("refresh", remove) as calls:
-            raw(sql)
-        assert calls == [1]
-        assert Account.objects.count() == 2
-
     def test_rows_kept_by_or_fail_are_one_entry(self) -> None:
         with entries() as found, pytest.raises(IntegrityError):
             raw(self.insert)

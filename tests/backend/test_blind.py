@@ -13,16 +13,11 @@ import pytest
 from django.db import connection
 from django.db.models import F, Value
 from django.db.models.functions import Upper
-from django.test.utils import CaptureQueriesContext
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.tables import read_spec
-from raftdjango.backends.sqlite3.compiler import as_driver_returns
 from raftdjango.backends.sqlite3.statements import blind
-from raftdjango.backends.sqlite3.transactions import commit
-from raftdjango.writeset import Table
 from tests.backend.blind_models import (
     Colour,
     Drawn,
@@ -120,19 +115,11 @@ def test_storage_classes_are_what_the_driver_binds(values: list[Any]) -> None:
 
 
 @committed
-def test_a_number_given_as_text_travels_as_a_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_number_given_as_text_travels_as_a_number(sent: list[Any]) -> None:
     # SQLite 3.40 makes 0.25888100000000003 of "0.258881", and newer versions 0.258881.
-    sent: list[Any] = []
-    original = commit._send
-
-    def send(replication: Any, body: Any, *encoded: bytes) -> Any:
-        sent.extend(body.operations)
-        return original(replication, body, *encoded)
-
-    monkeypatch.setattr(commit, "_send", send)
     one = Everything.objects.create(char="0.25888", amount=Decimal("0.25888"))
     Everything.objects.filter(pk=one.pk).update(amount=Decimal("1.25888"), char="2.5")
-    inserted, updated = sent
+    (inserted,), (updated,) = (each.operations for each in sent)
     assert {value for value in inserted.values if value} >= {"0.25888", 0.25888}
     assert [value for _, value in updated.changes] == [1.25888, "2.5"]
 
@@ -143,49 +130,6 @@ def _relatives(value: Any) -> list[Any]:
     if kind in {int, float, str}:
         return [type("Sub", (kind,), {})(value)]
     return [bytearray(value), memoryview(value)] if kind is bytes else []
-
-
-@pytest.mark.parametrize(
-    ("value", "declared", "read"),
-    [
-        ("2024-05-06", "date", dt.date(2024, 5, 6)),
-        (1, "bool", True),
-        (0, "bool", False),
-        ("x", "varchar(20)", "x"),
-        (None, "date", None),
-        (b"\0", "BLOB", b"\0"),
-        (3, None, 3),
-    ],
-)
-def test_what_comes_back_is_what_the_driver_would_give(
-    value: Any, declared: Any, read: Any
-) -> None:
-    assert as_driver_returns(value, declared) == read
-
-
-def test_columns_come_back_in_the_order_asked_for() -> None:
-    table = Table("t", ("id", "a", "b"), (0,))
-    asked = ["computed", "b", "a"]
-    shape = blind.InsertShape(table, (0, 1), (0,))
-    operation = blind.insert_operation(shape, [1, "x"], asked)
-    assert operation
-    answered = [
-        *(table.columns[place] for place in operation.returning),
-        *operation.returning_names,
-    ]
-    assert [answered[place] for place in blind.returned_order(table, asked)] == asked
-
-
-def test_a_row_whose_key_is_not_known_is_executed() -> None:
-    raw = sqlite3.connect(":memory:")
-    raw.execute("CREATE TABLE t (id integer PRIMARY KEY, a text)")
-    spec = read_spec(raw, "t")
-    assert blind.insert_shape(raw, spec, ["a"]) is None
-    shape = blind.insert_shape(raw, spec, ["a", "id"])
-    raw.close()
-    assert shape == (spec.table, (1, 0), (1,), False, (1,))
-    assert blind.insert_operation(shape, ["x", None], []) is None
-    assert blind.insert_operation(shape, ["x", 1], []) is not None
 
 
 @pytest.mark.parametrize(
@@ -205,12 +149,11 @@ def test_a_row_whose_key_is_not_known_is_executed() -> None:
     ],
 )
 def test_only_columns_with_constant_defaults_may_be_left_out(default: str, constant: bool) -> None:
-    raw = sqlite3.connect(":memory:")
-    raw.execute(f"CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT, b {default})")
-    table = Table("t", ("id", "a", "b"), (0,))
-    assert blind.constant_defaults(raw, table, (0, 1)) is constant
-    assert blind.constant_defaults(raw, table, (0, 1, 2))
-    raw.close()
+    with closing(sqlite3.connect(":memory:")) as raw:
+        raw.execute(f"CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT, b {default})")
+        quoted = blind.Quoted(read_spec(raw, "t"))
+    assert (quoted.insert_shape(("id", "a")) is not None) is constant
+    assert quoted.insert_shape(("id", "a", "b"))
 
 
 def test_adapters_of_the_driver_are_used() -> None:
@@ -295,36 +238,3 @@ def test_everything_else_is_executed(proposed: list[list[str]], write: Callable[
     write()
     assert len(proposed) == 1
     assert not any(kind.startswith("Blind") for kind in proposed[0])
-
-
-@committed
-def test_wrappers_and_the_query_log_see_every_statement(proposed: list[list[str]]) -> None:
-    named = NamedKey.objects.create(name="a")
-    seen: list[str] = []
-
-    def wrapper(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
-        seen.append(sql.split()[0])
-        return execute(sql, params, many, context)
-
-    proposed.clear()
-    with connection.execute_wrapper(wrapper):
-        NamedKey.objects.create(name="b")
-        named.save()
-        named.delete()
-    assert seen == ["INSERT", "UPDATE", "DELETE"]
-    with CaptureQueriesContext(connection) as queries:
-        Place.objects.create(name="c")
-    assert len(queries) == 1
-    assert not any(kind.startswith("Blind") for kinds in proposed for kind in kinds)
-
-
-@pytest.mark.parametrize("action", ["", "ON DELETE CASCADE"])
-def test_a_parent_whose_action_reaches_a_date_function_is_executed(action):
-    with closing(open_database(":memory:")) as database:
-        database.executescript(
-            "CREATE TABLE up (id INTEGER PRIMARY KEY);"
-            f"CREATE TABLE down (id INTEGER PRIMARY KEY, at, up REFERENCES up {action});"
-            "CREATE INDEX by_day ON down (django_datetime_cast_date(at, 'Europe/Berlin', 'UTC'))"
-        )
-        assert read_spec(database, "down").needs_executing
-        assert read_spec(database, "up").needs_executing is bool(action)

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import django
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from raftdjango.backends.sqlite3.compiler import SQLInsertCompiler
-from raftdjango.backends.sqlite3.replication import Replication
+from raftdjango.backends.sqlite3.transactions.write_lock import WriteLock
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from tests.backend.blind_models import (
     NamedKey,
@@ -33,8 +32,6 @@ def test_of_two_blocks_of_one_statement_the_last_one_wins() -> None:
     NamedKey.objects.create(name="k")
     with transaction.atomic():
         NamedKey.objects.filter(pk="k").update(value="mine")
-        transaction.on_commit(lambda: None)
-        # The lock is held, so the other one has to come between capture and commit.
         overtake(lambda: NamedKey.objects.filter(pk="k").update(value="theirs"))
     assert NamedKey.objects.get().value == "mine"
 
@@ -49,23 +46,8 @@ def test_a_row_count_that_no_longer_holds_is_a_conflict() -> None:
 
 
 @committed
-def test_a_session_made_elsewhere_can_be_saved_at_once(
-    lagging: Callable[..., None], proposed: list[list[str]]
-) -> None:
-    """Django saves it in a block, with an UPDATE that must find the row."""
-    lagging(lambda: NamedKey.objects.create(name="session", value="1"))
-    with transaction.atomic():
-        NamedKey(name="session", value="2").save(force_update=True)
-    assert NamedKey.objects.get().value == "2"
-    assert proposed == [["BlindInsert"], ["Update"]]
-
-
-@committed
-def test_a_block_that_found_no_row_goes_on_with_what_it_had(
-    lagging: Callable[..., None], proposed: list[list[str]]
-) -> None:
+def test_a_block_that_found_no_row_goes_on_with_what_it_had(proposed: list[list[str]]) -> None:
     NamedKey.objects.create(name="k")
-    lagging(lambda: None)
     proposed.clear()
     with transaction.atomic():
         assert list(RandomKey.objects.all()) == []
@@ -79,59 +61,15 @@ def test_a_block_that_found_no_row_goes_on_with_what_it_had(
 
 
 @committed
-def test_reads_before_a_write_that_found_no_row_must_still_hold(
-    lagging: Callable[..., None],
-) -> None:
-    lagging(lambda: NamedKey.objects.create(name="k"))
-    with pytest.raises(TransactionConflict), transaction.atomic():
-        assert not NamedKey.objects.exists()
-        NamedKey.objects.filter(pk="k").update(value="1")
-
-
-@committed
-def test_what_a_block_wrote_is_kept_when_a_later_write_finds_no_row(
-    lagging: Callable[..., None],
-) -> None:
-    NamedKey.objects.create(name="k")
-    RandomKey.objects.create()
-    lagging(lambda: NamedKey.objects.create(name="l"))
-    with transaction.atomic():
-        RandomKey.objects.select_for_update().get()
-        NamedKey.objects.filter(pk="k").update(value="1")
-        assert NamedKey.objects.filter(pk="l").update(value="1") == 0
-    assert NamedKey.objects.get(pk="k").value == "1"
-
-
-@committed
-@pytest.mark.parametrize("name", ["a", "d"], ids=["first batch", "last batch"])
-def test_a_value_freed_elsewhere_can_be_inserted_at_once(lagging, name):
-    NamedKey.objects.create(name=name, value="old")
-    lagging(lambda: NamedKey.objects.all().delete())
-    NamedKey.objects.bulk_create([NamedKey(name=n, value="new") for n in "abcd"], batch_size=2)
-    assert dict(NamedKey.objects.values_list("name", "value")) == dict.fromkeys("abcd", "new")
-
-
-@committed
-def test_a_value_that_is_still_taken_fails_its_statement_alone(lagging):
+def test_a_value_that_is_still_taken_fails_its_statement_alone():
     NamedKey.objects.create(name="taken")
-    lagging(lambda: NamedKey.objects.create(name="other"))
     with transaction.atomic():
         place = Place.objects.create(name="before")
         with pytest.raises(IntegrityError), transaction.atomic():
             NamedKey.objects.create(name="taken")
         NamedKey.objects.create(name="after")
     assert Place.objects.get() == place
-    assert {named.pk for named in NamedKey.objects.all()} == {"taken", "other", "after"}
-
-
-@committed
-def test_a_block_that_has_read_collides_with_the_rows_of_its_snapshot(lagging):
-    NamedKey.objects.create(name="k")
-    lagging(lambda: NamedKey.objects.all().delete())
-    with transaction.atomic():
-        assert NamedKey.objects.exists()
-        with pytest.raises(IntegrityError):
-            NamedKey.objects.create(name="k")
+    assert {named.pk for named in NamedKey.objects.all()} == {"taken", "after"}
 
 
 @committed
@@ -154,41 +92,38 @@ def test_a_block_that_changed_no_row_proposes_nothing(proposed: list[list[str]])
 
 
 @committed
-def test_without_a_majority_a_block_is_not_told_that_a_row_is_missing(
+def test_without_a_majority_a_block_that_found_no_row_does_not_commit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refresh(*args: Any, **kwargs: Any) -> int:
         raise ClusterUnavailable("no majority")
 
     monkeypatch.setattr(type(connection.replication.client), "refresh", refresh)
-    with transaction.atomic():
-        with pytest.raises(ClusterUnavailable), transaction.atomic():
-            NamedKey.objects.filter(pk="k").update(value="1")
-        NamedKey.objects.create(name="k", value="2")
-    assert NamedKey.objects.get().value == "2"
+    with pytest.raises(ClusterUnavailable), transaction.atomic():
+        NamedKey.objects.filter(pk="k").update(value="1")
 
 
 # -- select_for_update --------------------------------------------------------------------------
 
 
-def locked(proposals: Callable[[], Any], monkeypatch: pytest.MonkeyPatch) -> set[tuple[str, Any]]:
-    """(table, key) of the rows that a block has validated."""
+def locked(read: Callable[[], Any], monkeypatch: pytest.MonkeyPatch) -> set[tuple[str, Any]]:
+    """The table and key of each row that a block locks."""
     seen: set[tuple[str, Any]] = set()
-    original = Replication.lock_for_update
+    original = WriteLock.take_rows
 
-    def lock_for_update(self: Replication, table: str, keys: Any) -> None:
-        seen.update((table.removeprefix("backend_"), key) for key in keys)
-        original(self, table, keys)
+    def take_rows(self: WriteLock, rows: Any, *args: Any, **kwargs: Any) -> Any:
+        seen.update((row.table.removeprefix("backend_"), row.values) for row in rows)
+        return original(self, rows, *args, **kwargs)
 
-    monkeypatch.setattr(Replication, "lock_for_update", lock_for_update)
-    with transaction.atomic():
-        proposals()
+    with monkeypatch.context() as patch, transaction.atomic():
+        patch.setattr(WriteLock, "take_rows", take_rows)
+        read()
     return seen
 
 
-@both_ways
+@committed
 def test_rows_read_for_update_are_those_that_the_query_reads(
-    monkeypatch: pytest.MonkeyPatch, _database: None
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     names = [Place.objects.create(name=name).pk for name in "abcd"]
     PairKey.objects.create(left=1, right="r")
@@ -226,7 +161,7 @@ def test_rows_read_for_update_are_those_that_the_query_reads(
 
 
 @committed
-def test_a_row_read_for_update_that_was_changed_is_a_conflict(proposed: list[list[str]]) -> None:
+def test_a_row_read_for_update_that_was_changed_is_a_conflict() -> None:
     Place.objects.create(name="a")
     other = Place.objects.create(name="b")
     with pytest.raises(TransactionConflict), transaction.atomic():
@@ -234,14 +169,14 @@ def test_a_row_read_for_update_that_was_changed_is_a_conflict(proposed: list[lis
         Place.objects.filter(name="b").update(name="c")
         overtake(lambda: Place.objects.filter(name="a").update(name="z"))
     assert Place.objects.get(pk=other.pk).name == "b"
-    assert ["ValidatedRead", "Update"] in proposed
 
 
 @both_ways
-def test_for_update_of_a_combined_query_is_refused(_database: None) -> None:
+def test_a_combined_query_may_be_for_update_as_on_stock_sqlite(_database: None) -> None:
+    made = {Place.objects.create(name=name) for name in "ab"}
     query = Place.objects.select_for_update()
-    with pytest.raises(django.db.NotSupportedError, match="combined"), transaction.atomic():
-        list(query.filter(name="a").union(query.filter(name="b")))
+    with transaction.atomic():
+        assert set(query.filter(name="a").union(query.filter(name="b"))) == made
 
 
 @committed
@@ -259,7 +194,7 @@ def test_all_of_a_bulk_create_is_prepared_before_it_takes_the_write_lock(
     original = SQLInsertCompiler.prepare_value
 
     def prepare_value(self: Any, field: Any, value: Any) -> Any:
-        locked.append(connection.replication.transaction.has_lock)
+        locked.append(connection.replication.has_write_lock)
         return original(self, field, value)
 
     monkeypatch.setattr(SQLInsertCompiler, "prepare_value", prepare_value)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 
+from raftdjango.backends.sqlite3.transactions.local import STATE_SQL
 from tests.backend.blind_models import Stamped
-from tests.backend.helpers import elsewhere, entries, raw
+from tests.backend.helpers import elsewhere, entries, kinds, raw
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,18 +48,16 @@ def test_a_known_schema_is_not_looked_at_again(known: Stamped, proposed: list[li
     finally:
         connection.connection.set_trace_callback(None)
     assert proposed == [["BlindInsert"], ["BlindUpdate"]]
-    assert not statements
+    assert set(statements) == {STATE_SQL}
 
 
-def test_another_tables_change_costs_one_more_round(
-    known: Stamped, proposed: list[list[str]]
-) -> None:
+def test_another_tables_change_costs_no_round(known: Stamped, proposed: list[list[str]]) -> None:
     elsewhere(lambda: raw("CREATE TABLE backend_stranger (id INTEGER PRIMARY KEY)"))
     proposed.clear()
     Stamped.objects.create(name="a")
-    assert proposed == [["BlindInsert"], ["BlindInsert"]]
+    assert proposed == [["BlindInsert"]]
     Stamped.objects.filter(pk=known.pk).update(name="b")
-    assert proposed[2:] == [["BlindUpdate"]]
+    assert proposed[1:] == [["BlindUpdate"]]
     assert sorted(Stamped.objects.values_list("name", flat=True)) == ["a", "b"]
 
 
@@ -66,7 +65,7 @@ def test_an_update_meets_a_change_as_well(known: Stamped, proposed: list[list[st
     elsewhere(lambda: raw("CREATE TABLE backend_stranger (id INTEGER PRIMARY KEY)"))
     proposed.clear()
     assert Stamped.objects.filter(pk=known.pk).update(name="b") == 1
-    assert proposed == [["BlindUpdate"], ["BlindUpdate"]]
+    assert proposed == [["BlindUpdate"]]
 
 
 def test_an_update_names_the_table_as_it_is_now(known: Stamped) -> None:
@@ -77,14 +76,14 @@ def test_an_update_names_the_table_as_it_is_now(known: Stamped) -> None:
     with entries() as found:
         assert Stamped.objects.filter(pk=known.pk).update(name="c") == 1
     tables = [operation.table.columns for each in found for operation in each.operations]
-    assert [columns[-1] == "extra" for columns in tables] == [True, False]
+    assert [columns[-1] == "extra" for columns in tables] == [False]
 
 
 def test_a_new_column_is_seen(known: Stamped, proposed: list[list[str]]) -> None:
     remade_with("extra TEXT DEFAULT 'x'")
     proposed.clear()
     made = Stamped.objects.create(name="a")
-    assert proposed == [["BlindInsert"], ["BlindInsert"]]
+    assert proposed == [["BlindInsert"]]
     assert raw("SELECT extra FROM backend_stamped WHERE id = %s", [made.pk]) == [("x",)]
 
 
@@ -98,17 +97,31 @@ def test_a_default_that_is_constant_no_longer_is_seen(
     remade_with("extra TEXT DEFAULT CURRENT_TIMESTAMP")
     proposed.clear()
     made = Stamped.objects.create(name="b")
-    assert proposed == [["BlindInsert"], ["Insert"]]
+    assert proposed == [["Insert"]]
     assert raw("SELECT extra > '2' FROM backend_stamped WHERE id = %s", [made.pk]) == [(1,)]
 
 
-def test_a_spec_is_never_older_than_the_version_that_goes_with_it(known: Stamped) -> None:
-    replication = connection.replication
-    before = replication.table("backend_stamped")
-    replication.capture.schema_version = None
-    elsewhere(lambda: raw("ALTER TABLE backend_stamped ADD COLUMN extra TEXT"))
-    assert before is not None
-    after = replication.table("backend_stamped")
-    assert after is not None
-    assert after.columns == (*before.columns, "extra")
-    assert replication.capture.schema_version == replication.schema_version()
+def test_a_change_on_the_way_has_the_row_written_as_the_table_is_then(known, monkeypatch):
+    client = connection.replication.client
+    propose = client.propose
+
+    def late(*args, **kwargs):
+        monkeypatch.undo()
+        remade_with("extra TEXT DEFAULT CURRENT_TIMESTAMP")
+        return propose(*args, **kwargs)
+
+    monkeypatch.setattr(client, "propose", late)
+    with entries() as found:
+        Stamped.objects.create(name="a")
+    assert [kinds(each) for each in found[-2:]] == [["BlindInsert"], ["Insert"]]
+    assert raw("SELECT name, extra > '2' FROM backend_stamped") == [("a", 1)]
+
+
+def test_a_change_that_was_rolled_back_is_forgotten(known, proposed):
+    with transaction.atomic():
+        raw("ALTER TABLE backend_stamped ADD COLUMN extra TEXT")
+        Stamped.objects.create(name="a")
+        transaction.set_rollback(True)
+    Stamped.objects.create(name="b")
+    assert proposed == [["BlindInsert"]]
+    assert Stamped.objects.count() == 2

@@ -6,16 +6,22 @@ import pytest
 from django.db import connection, transaction
 from django.test import override_settings
 
-from raftdjango.backends.sqlite3.transactions import script
-from raftdjango.backends.sqlite3.transactions.block import State
 from raftdjango.consistency import at_least, bounded, linearizable, local
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.transaction import transaction_mode
 from tests.backend.consistency_support import Clock, Node, balance, clock, node
 from tests.backend.helpers import applied_index, elsewhere, far_key
 from tests.backend.models import Account, Tag
 
 __all__ = ["clock", "node"]
 pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(autouse=True)
+def _deferred():
+    """A block that takes the write lock before it reads has no old view."""
+    with transaction_mode("DEFERRED"):
+        yield
 
 
 def create(name: str) -> None:
@@ -53,7 +59,7 @@ def test_what_was_read_before_and_is_the_same_now(node: Node) -> None:
         with linearizable():
             assert slugs() == ["one"]
             assert balance() == 7
-        assert connection.replication.transaction.state is State.READING, "it does not lock"
+        assert not connection.replication.has_write_lock
         assert balance() == 7
         create("two")
     assert len(node.asked) == 1
@@ -69,13 +75,10 @@ def test_what_was_read_before_and_is_different_now(node: Node) -> None:
     assert not connection.connection.in_transaction
 
 
-def test_a_row_that_was_locked_before_and_is_different_now(node: Node) -> None:
-    with pytest.raises(TransactionConflict, match="select_for_update"), transaction.atomic():
-        list(Account.objects.select_for_update())
-        # Nothing that is different for a query that was read: the lock alone tells.
-        del connection.replication.transaction.block.script.steps[0]
-        with linearizable():
-            slugs()
+def test_a_plain_select_for_update_shows_every_earlier_commit(node: Node) -> None:
+    with transaction.atomic():
+        assert Account.objects.select_for_update().get().balance == 7
+    assert node.asked == []
 
 
 def test_savepoints_are_open_as_before(node: Node) -> None:
@@ -135,97 +138,58 @@ def test_a_block_that_has_written_goes_on_at_a_fresher_view_too(node: Node) -> N
     assert slugs() == ["mine", "too"]
 
 
-def test_a_block_that_began_immediate_gives_the_lock_back_meanwhile(node: Node) -> None:
-    connection.replication.begin_immediate_once()
-    with transaction.atomic():
-        with linearizable():
-            assert balance() == 7  # which another connection has written, so it had the lock
-        assert connection.replication.transaction.state is State.WRITING
+def test_a_block_that_began_immediate_keeps_the_lock_and_its_rows(node: Node) -> None:
+    with transaction_mode("IMMEDIATE"), transaction.atomic():
+        assert balance() == 7
         create("mine")
+        with linearizable():
+            assert slugs() == ["mine"]
+        assert connection.replication.has_write_lock
     assert slugs() == ["mine"]
 
 
-def test_a_block_that_began_immediate_and_has_read(node: Node) -> None:
-    connection.replication.begin_immediate_once()
-    with transaction.atomic():
+def test_a_block_that_has_lost_the_lock_unawares_learns_of_later_commits(node: Node) -> None:
+    with (
+        pytest.raises(TransactionConflict, match="changed meanwhile"),
+        transaction_mode("IMMEDIATE"),
+        transaction.atomic(),
+    ):
         assert slugs() == []
+        node.client.unlock(connection.replication.transaction.lock.token)
+        node.behind(lambda: create("other"))
         with linearizable():
-            assert balance() == 7
-        create("mine")
-    connection.replication.begin_immediate_once()
-    node.behind(lambda: create("other"))
+            balance()
+
+
+def test_an_empty_write_after_a_stale_read_hides_no_conflict(node: Node) -> None:
     with pytest.raises(TransactionConflict, match="changed meanwhile"), transaction.atomic():
-        assert slugs() == ["mine"]
-        with linearizable():
-            balance()
+        ada = Account.objects.get(name="ada")
+        assert Account.objects.filter(pk=far_key()).update(balance=1) == 0
+        ada.balance += 1
+        ada.save()
+    assert balance() == 7
 
 
-class TestAWriteThatFindsNothing:
-    """It has the block go on at a fresh view by itself; what was read before is compared then."""
-
-    def nothing(self) -> int:
-        return Account.objects.filter(pk=far_key()).update(balance=1)
-
-    @pytest.mark.parametrize("immediate", [False, True])
-    def test_an_empty_write_after_a_stale_read_hides_no_conflict(
-        self, node: Node, immediate: bool
-    ) -> None:
-        if immediate:
-            connection.replication.begin_immediate_once()
-        with pytest.raises(TransactionConflict, match="changed meanwhile"), transaction.atomic():
-            ada = Account.objects.get(name="ada")
-            assert self.nothing() == 0
-            ada.balance += 1
-            ada.save()
-        assert balance() == 7, "not what was computed from before"
-
-    @pytest.mark.parametrize("has_captured", [False, True])
-    def test_an_empty_write_after_a_read_and_an_undone_write_does_not_conflict(
-        self, node: Node, has_captured: bool
-    ) -> None:
-        if has_captured:  # Then the block takes the write lock without a replay.
-            connection.replication.capture.renew()
-        with transaction.atomic():
-            savepoint = connection.savepoint()
-            create("undone")
-            ada = Account.objects.get(name="ada")
-            transaction.savepoint_rollback(savepoint)
-            assert self.nothing() == 0
-            assert node.asked == [], "its view stays"
-            ada.balance += 1
-            ada.save()
-        assert balance() == 1, "the block comes before the other write: no conflict"
-
-    def test_an_empty_write_after_too_many_reads_asks_for_no_refresh(
-        self, node: Node, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(script, "STEPS_MAX", 1)
-        connection.replication.begin_immediate_once()
-        with transaction.atomic():
-            slugs()
-            balance()
-            assert self.nothing() == 0
-        assert node.asked == []
-
-
-@pytest.mark.parametrize("immediate", [False, True])
-def test_after_an_error_the_block_goes_on_with_what_it_had(node: Node, immediate: bool) -> None:
+@pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE"])
+def test_after_an_error_the_block_goes_on_with_what_it_had(node: Node, mode: str) -> None:
     node.down = True
-    if immediate:
-        connection.replication.begin_immediate_once()
-    with transaction.atomic():
-        if not immediate:
-            assert balance() == 0
+    with transaction_mode(mode), transaction.atomic():
+        assert balance() == 0
         with linearizable(), pytest.raises(ClusterUnavailable):
             balance()
-        if not immediate:
-            elsewhere(lambda: create("other"))
-            assert slugs() == []
-        assert balance() == 0
-        if immediate:
-            create("mine")
-        node.down = False
-    assert slugs() == ["mine"] if immediate else ["other"]
+        elsewhere(lambda: create("other"))
+        assert (slugs(), balance()) == ([], 0)
+    assert slugs() == ["other"]
+
+
+def test_after_an_error_the_block_keeps_what_it_wrote(node: Node) -> None:
+    with transaction.atomic():
+        create("mine")
+        node.down = True
+        with linearizable(), pytest.raises(ClusterUnavailable):
+            balance()
+        assert slugs() == ["mine"]
+    assert slugs() == ["mine"]
 
 
 def test_a_block_cannot_begin_where_it_cannot_be_fresh(node: Node) -> None:
@@ -234,6 +198,7 @@ def test_a_block_cannot_begin_where_it_cannot_be_fresh(node: Node) -> None:
         raise AssertionError("it has begun")
     assert connection.get_autocommit()
     assert not connection.in_atomic_block
+    node.down = False
     with transaction.atomic():
         create("mine")
 

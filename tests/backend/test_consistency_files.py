@@ -8,6 +8,7 @@ from django.db import connection, transaction
 from raftdjango.backends.sqlite3.reads import freshness
 from raftdjango.consistency import at_least, bounded, linearizable
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.transaction import transaction_mode
 from tests.backend.consistency_support import Clock, Node, balance, clock, node
 from tests.backend.helpers import applied_index
 from tests.backend.models import Account
@@ -42,7 +43,7 @@ def test_a_bounded_block_asks_again_after_the_file_was_lost(rebuilt: Node) -> No
 
 @committed
 def test_a_bound_inside_an_open_block_asks_again_after_the_file_was_lost(rebuilt: Node) -> None:
-    with transaction.atomic():
+    with transaction_mode("DEFERRED"), transaction.atomic():
         Account.objects.exists()
         with bounded(30):
             assert balance() == 7
@@ -56,7 +57,7 @@ def test_one_that_has_come_so_far_again_does(node: Node, clock: Clock) -> None:
     connection.close()
     with bounded(30):
         assert balance() == 0
-        with transaction.atomic():
+        with transaction_mode("DEFERRED"), transaction.atomic():
             assert balance() == 0
     assert node.asked == []
 

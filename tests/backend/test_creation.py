@@ -15,6 +15,7 @@ from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3 import creation
 from raftdjango.backends.sqlite3.base import DatabaseWrapper
+from raftdjango.backends.sqlite3.transactions.write_lock import WriteLock
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.testing.consensus import Consensus, InProcessClient
 from raftdjango.writeset import Statement
@@ -162,15 +163,12 @@ class TestFreshFile(TransactionTestCase):
 
     def test_a_write_names_the_command_to_start(self) -> None:
         wrapper = self.wrapper("fresh-2.db")
-        for sql in ("CREATE TABLE t (id INTEGER PRIMARY KEY)", "DELETE FROM t"):
+        self.enterContext(
+            mock.patch.object(WriteLock, "take")
+        )  # The tests' leader has no such file.
+        for sql in ("CREATE TABLE t (id INTEGER PRIMARY KEY)", "DELETE FROM t", 'DELETE FROM "t"'):
             with wrapper.cursor() as cursor, pytest.raises(ClusterUnavailable, match="raftnode"):
                 cursor.execute(sql)
-
-    def test_a_blind_write_names_the_command_to_start(self) -> None:
-        wrapper = self.wrapper("fresh-4.db")
-        wrapper.ensure_connection()
-        with pytest.raises(ClusterUnavailable, match="raftnode"):
-            wrapper.replication.schema_version()
 
     def test_opening_a_missing_file_leaves_nothing_that_a_node_would_refuse(self) -> None:
         from raftdjango.applier import Applier, foreign_tables, open_database

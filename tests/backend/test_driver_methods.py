@@ -167,12 +167,10 @@ class TestDriverMethods(TransactionTestCase):
         ]
 
     def test_what_comes_in_by_a_side_door_is_committed_with_the_rest(self) -> None:
-        """A block of one statement commits as that statement, if nothing else was written."""
         with transaction.atomic():
-            Account.objects.create(name="one")
             with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
-                sqlite3.Cursor(driver()).execute(INSERT)  # Nothing has been executed yet.
-            assert Account.objects.count() == 1
+                sqlite3.Cursor(driver()).execute(INSERT)  # The block has not begun to write.
+            Account.objects.create(name="one")
             sqlite3.Cursor(driver()).execute(INSERT)
         assert elsewhere(Account.objects.count) == 2
 

@@ -6,12 +6,14 @@ import sqlite3
 from typing import Any
 
 import pytest
-from django.db import NotSupportedError, connection, transaction
+from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from tests.backend.block_support import change_elsewhere, fails, refreshing
+from raftdjango.transaction import transaction_mode
+from tests.backend.blind_support import overtake
+from tests.backend.block_support import change_elsewhere, fails
 from tests.backend.helpers import elsewhere, raw
-from tests.backend.models import Account, Tag
+from tests.backend.models import Account, Reading, Tag
 
 TEXTS = [bytes, bytearray, lambda text: text.decode("ascii", "ignore"), lambda text: 7]
 
@@ -48,8 +50,8 @@ class TestStored(OwnFactories, TransactionTestCase):
             connection.close()
             connection.ensure_connection()
             connection.connection.text_factory = factory
-            with refreshing(lambda: raw("DELETE FROM backend_booking")):
-                self.write()
+            overtake(lambda: Reading.objects.create())
+            self.write()
             with transaction.atomic():
                 raw("CREATE TABLE made (id INTEGER PRIMARY KEY, name TEXT DEFAULT 'ü')")
                 raw("INSERT INTO made (id) VALUES (1)")
@@ -68,11 +70,12 @@ class TestStored(OwnFactories, TransactionTestCase):
             raw("DELETE FROM backend_tag")
 
     def test_texts_of_a_key_that_is_to_be_locked(self) -> None:
-        """The factory has changed it, and the text in the table is unknown."""
+        """The factory has changed the key, so the query takes the write lock alone."""
         Tag.objects.create(slug="ü")
         connection.connection.text_factory = lambda text: text.decode().upper()
-        with transaction.atomic(), pytest.raises(NotSupportedError, match="text_factory"):
-            list(Tag.objects.select_for_update())
+        with transaction_mode("DEFERRED"), transaction.atomic():
+            assert Tag.objects.select_for_update().get().slug == "Ü"
+            assert connection.replication.has_write_lock
 
 
 class TestFetched(OwnFactories, TransactionTestCase):

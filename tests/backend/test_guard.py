@@ -50,16 +50,15 @@ class TestCommitIsRefused(TransactionTestCase):
         with transaction.atomic():
             raw(INSERT)  # so that the triggers are there
             transaction.set_rollback(True)
-        with transaction.atomic():
-            pass  # and are kept
         driver = connection.connection
         capture = connection.replication.capture
+        capture.renew()  # and are kept
         try:
             with capture.guard.unlocked():
                 driver.execute("SAVEPOINT outermost")
             capture.guard.transaction_open = True
             capture.allow_changes()
-            connection.replication.transaction.run(lambda: driver.execute(INSERT))
+            connection.replication.transaction.local.run(lambda: driver.execute(INSERT))
             self.refused(lambda: driver.execute("RELEASE outermost"))
         finally:
             with capture.guard.unlocked():

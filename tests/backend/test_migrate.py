@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import importlib
 import io
+import math
 import os
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -20,7 +19,6 @@ from django.test import TestCase, TransactionTestCase
 from raftdjango.backends.sqlite3.transactions import migration_lock
 from raftdjango.backends.sqlite3.transactions.migration_lock import HeldLock
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
-from raftdjango.right_of_way.order import RightOfWay
 from raftdjango.writeset import Statement, WriteSet, decode_command
 from tests.backend.helpers import elsewhere, raw, together
 from tests.backend.models import Tag
@@ -83,38 +81,24 @@ class TestLock(TransactionTestCase):
 
         pre_migrate.connect(lose)
         try:
-            with pytest.raises(
-                CommandError, match=r"too long.*\n.*Run migrate again.*LOCK_YIELD_MS"
-            ):
+            with pytest.raises(CommandError, match=r"too long.*\n.*Run migrate again"):
                 call_command("migrate", verbosity=0)
         finally:
             pre_migrate.disconnect(lose)
         assert not lock_row()
 
-    def test_the_applier_waits_longer_for_a_migration(self) -> None:
-        connection.ensure_connection()
-        write_lock = connection.replication.transaction.write_lock
-        found: list[int | None] = []
+    def test_a_migration_keeps_the_write_lock_for_as_long_as_it_takes(self) -> None:
+        limits: set[tuple[float, float]] = set()
 
-        def look(*args: object, **kwargs: object) -> None:
-            found.append(right_of_way.lock_yield_ms)
+        def look(**kwargs: object) -> None:
+            with transaction.atomic():
+                hold = connection.replication.transaction.lock.hold
+                limits.add((hold.idle_s, hold.limit_s))
 
         pre_migrate.connect(look)
-        original = write_lock.find_right_of_way
-        try:
-            for usual in (20, 120_000):
-                right_of_way = RightOfWay.open(self.folder(), lock_yield_ms=usual)
-                write_lock.find_right_of_way = lambda here=right_of_way: here
-                call_command("migrate", verbosity=0)
-                assert right_of_way.lock_yield_ms == usual
-        finally:
-            write_lock.find_right_of_way = original
-            write_lock.right_of_way = None
-            pre_migrate.disconnect(look)
-        assert set(found) == {migration_lock.YIELD_MS, 120_000}
-
-    def folder(self) -> Path:
-        return Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.addCleanup(pre_migrate.disconnect, look)
+        call_command("migrate", verbosity=0)
+        assert limits == {(math.inf, math.inf)}
 
     def test_several_at_once(self) -> None:
         """From nothing: one makes the tables, the others find nothing left to do."""
@@ -190,6 +174,7 @@ class TestLost(TransactionTestCase):
             if isinstance(body, WriteSet) and not is_all_statements(body):
                 seen.append(len(seen))
                 if first <= seen[-1] < first + times:
+                    client.unlock(proposal_id)
                     elsewhere(self.change_schema)
             return propose(proposal_id, command, **kwargs)
 
@@ -203,12 +188,13 @@ class TestLost(TransactionTestCase):
         raw("DROP TABLE IF EXISTS another")
         raw("CREATE TABLE another (id INTEGER PRIMARY KEY)")
 
-    def migrate(self, *, atomic: bool = True) -> str:
-        """A migration that writes rows, in one transaction or in two."""
+    def migrate(self, *, atomic: bool = True, sql: str = "REINDEX backend_tag") -> str:
+        """A migration that changes the schema and writes rows, in one transaction or in two."""
 
         def rows(apps: object, editor: object) -> None:
             for slug in ("first", "second"):
                 with transaction.atomic():
+                    raw(sql)
                     Tag.objects.create(slug=slug)
 
         said = io.StringIO()
@@ -219,6 +205,11 @@ class TestLost(TransactionTestCase):
         ):
             call_command("migrate", "sessions", verbosity=0, stderr=said)
         return said.getvalue()
+
+    def test_a_migration_of_rows_alone_is_replayed(self) -> None:
+        with self.losing(3):
+            assert self.migrate(sql="SELECT 1") == ""
+        assert Tag.objects.count() == 2
 
     def test_a_conflicting_migration_runs_again(self) -> None:
         with self.losing(2):

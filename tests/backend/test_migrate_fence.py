@@ -59,7 +59,7 @@ class TestFence(TransactionTestCase):
             if isinstance(decode_command(command).body, WriteSet):
                 seen.append(command)
                 if len(seen) == at:
-                    client.end_turn(proposal_id)
+                    client.unlock(proposal_id)
                     elsewhere(by)
             return propose(proposal_id, command, **kwargs)
 

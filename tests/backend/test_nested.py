@@ -106,12 +106,6 @@ class TestNested(TestCase):
         transaction.savepoint_commit(savepoint)
         assert self.kinds() == [["Insert", "Insert"]]
 
-    def test_select_for_update_is_validated_in_a_test_case(self) -> None:
-        with transaction.atomic():
-            Account.objects.select_for_update().get()
-            Tag.objects.create(slug="x")
-        assert self.kinds() == [["ValidatedRead", "Insert"]]
-
     def test_schema_changes_make_entries_in_a_test_case(self) -> None:
         raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)")
         raw("INSERT INTO fresh VALUES (1)")
@@ -162,11 +156,11 @@ class TestVerifyMode(TestCase):
     def test_a_lost_change_fails(self) -> None:
         """What capture misses is found by the applier."""
         from raftdjango.applier import VerificationFailed
-        from raftdjango.backends.sqlite3.capture import journal
+        from raftdjango.backends.sqlite3.transactions import commit
 
         with pytest.MonkeyPatch.context() as patch:
-            original = journal._operations
-            patch.setattr(journal, "_operations", lambda capture: list(original(capture))[:-1])
+            original = commit.operations
+            patch.setattr(commit, "operations", lambda journal: list(original(journal))[:-1])
             with pytest.raises(VerificationFailed), transaction.atomic():
                 Account.objects.create(name="ada")
                 Account.objects.create(name="bob")
@@ -191,16 +185,9 @@ class TestOnAFreshConnection(TestCase):
         assert not Account.objects.exists()
 
 
-class TestForUpdate(TestCase):
-    """Before anything else is written in the test; its entries are those of several blocks."""
-
-    @classmethod
-    def setUpTestData(cls) -> None:
+class TestLocks(TestCase):
+    def test_a_test_case_takes_no_lock(self) -> None:
         Account.objects.create(name="ada")
-
-    def test_rows_are_kept_for_one_block(self) -> None:
-        for committed in (True, False):
-            with transaction.atomic():
-                assert Account.objects.select_for_update().get()
-                transaction.set_rollback(not committed)
-        assert not connection.replication.transaction.block.protected
+        with transaction.atomic():
+            Account.objects.select_for_update().get().save()
+            assert not connection.replication.has_write_lock

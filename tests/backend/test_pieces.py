@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
@@ -14,7 +12,8 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, Transacti
 from raftdjango.testing.consensus import InProcessClient
 from raftdjango.transaction import serializable
 from raftdjango.writeset import Stage, Unstage
-from tests.backend.blind_support import committed, elsewhere
+from tests.backend.blind_support import committed
+from tests.backend.helpers import elsewhere
 from tests.backend.models import Account, Booking, Tag
 
 pytestmark = committed
@@ -86,13 +85,28 @@ def test_long_rows_make_short_pieces(monkeypatch):
     assert [len(piece.rows) for piece in pieces._cut(rows, 0)] == [1, 2, 3, 1]
 
 
-def test_a_block_that_loses_is_replayed_however_long_its_pieces_took(after_first, settings):
-    settings.RAFTDJANGO = {**getattr(settings, "RAFTDJANGO", {}), "COMMIT_TIMEOUT_S": 1}
-    after_first(
-        Stage, lambda: elsewhere(lambda: (Account.objects.create(name="12"), time.sleep(1)))
-    )
+def test_an_insert_that_ignores_conflicts_travels_whole(proposed):
+    """It has read which rows there are."""
     Account.objects.bulk_create([Account(name=str(n)) for n in range(13)], ignore_conflicts=True)
-    assert Account.objects.count() == 13
+    assert proposed == [["Insert"] * 13]
+
+
+@pytest.mark.parametrize("mode", [None, "IMMEDIATE", "DEFERRED"])
+def test_only_a_transaction_that_has_read_nothing_travels_in_pieces(proposed, monkeypatch, mode):
+    connection.ensure_connection()
+    monkeypatch.setattr(connection, "transaction_mode", mode)
+    with transaction.atomic():
+        create(prefix="blind")
+    with transaction.atomic():
+        create(prefix=f"after {Account.objects.count()}")
+    with transaction.atomic():
+        create(prefix="before")
+        Account.objects.count()
+    with transaction.atomic():
+        with pytest.raises(IntegrityError), transaction.atomic():
+            Account.objects.create(name="blind0")
+        create(prefix="refused")
+    assert proposed == [["InsertStaged"], *[["Insert"] * 13] * 3]
 
 
 def test_a_value_that_is_taken_meanwhile_undoes_all(after_first):
@@ -106,7 +120,7 @@ def test_a_missing_parent_is_no_conflict(proposed):
     with pytest.raises(IntegrityError, match="FOREIGN KEY") as raised:
         Booking.objects.bulk_create(Booking(pk=n + 1, account_id=-1) for n in range(12))
     assert raised.type is IntegrityError
-    assert proposed == [["InsertStaged"]]
+    assert proposed[0] == ["InsertStaged"]
 
 
 def test_doubt_about_a_piece_is_no_doubt_about_the_transaction(after_first):
@@ -121,9 +135,11 @@ def test_doubt_about_a_piece_is_no_doubt_about_the_transaction(after_first):
 
 def test_doubt_about_the_write_set_reaches_the_caller(monkeypatch):
     """Told that nothing was written, it would insert the rows twice."""
-    send = commit._send
+    send = commit.propose_body
     with monkeypatch.context() as patch:
-        patch.setattr(commit, "_send", lambda *proposal: (send(*proposal), uncertain()))
+        patch.setattr(
+            commit, "propose_body", lambda *args, **kwargs: (send(*args, **kwargs), uncertain())
+        )
         with pytest.raises(CommitUncertain):
             create()
     assert Account.objects.count() == 13

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from unittest import mock
-
 import pytest
 from django.core.management import call_command
 from django.db import IntegrityError, connection, migrations, models, transaction
@@ -14,6 +12,7 @@ from django.test.utils import isolate_apps
 
 from raftdjango.exceptions import NotReplicable, TransactionConflict
 from raftdjango.writeset import Insert, Statement
+from tests.backend.blind_support import overtake
 from tests.backend.helpers import elsewhere, entries, far_key, kinds, raw
 from tests.backend.models import Account
 
@@ -54,9 +53,14 @@ def migrate(migration_class: type[migrations.Migration], *, backwards: bool = Fa
         executor.apply_migration(ProjectState(), migration)
 
 
+def make_another() -> None:
+    raw("CREATE TABLE another (id INTEGER PRIMARY KEY)")
+
+
 class TestMigration(TransactionTestCase):
     def tearDown(self) -> None:
         raw("DROP TABLE IF EXISTS backend_thing")
+        raw("DROP TABLE IF EXISTS another")
         raw("DELETE FROM django_migrations WHERE app = 'backend'")
         super().tearDown()
 
@@ -76,13 +80,6 @@ class TestMigration(TransactionTestCase):
         assert names[-1] == "Insert"
         assert "Update" in names
         assert migration.foreign_keys_off
-
-    def test_keys_of_its_own_tables_are_not_leased(self) -> None:
-        """No other node knows the table yet, and waiting for a lease would cost the block its turn."""
-        client = type(connection.replication.client)
-        with mock.patch.object(client, "lease_keys", side_effect=AssertionError):
-            migrate(Made)
-        assert len(self.things()) == 3
 
     def test_rows_copied_by_the_schema_editor_travel_as_its_statement(self) -> None:
         with entries() as found:
@@ -137,18 +134,9 @@ class TestMigration(TransactionTestCase):
         elsewhere(lambda: Account.objects.create(name="not locked out"))
 
     def test_lost_at_commit(self) -> None:
-        client = connection.replication.client
-        propose = client.propose
-
-        def late(*args: object, **kwargs: object) -> object:
-            client.propose = propose
-            elsewhere(lambda: raw("CREATE TABLE another (id INTEGER PRIMARY KEY)"))
-            return propose(*args, **kwargs)
-
-        client.propose = late
-        with pytest.raises(TransactionConflict):
+        overtake(make_another)
+        with pytest.raises(TransactionConflict, match="schema"):
             migrate(Made)
-        raw("DROP TABLE another")
         self.assert_as_before()
 
     def test_the_schema_version_is_the_entrys_index(self) -> None:
@@ -160,20 +148,18 @@ class TestMigration(TransactionTestCase):
         assert raw("SELECT schema_version FROM raftdjango_state") == [(version,)]
         raw("DROP TABLE another")
 
-    def test_a_block_on_an_older_schema_is_lost(self) -> None:
-        client = connection.replication.client
-        propose = client.propose
+    def test_a_block_on_an_older_schema_is_replayed(self) -> None:
+        overtake(make_another)
+        with transaction.atomic():
+            made = [Account.objects.create(name=name) for name in ("ada", "bob")]
+        assert list(Account.objects.order_by("name")) == made
 
-        def late(*args: object, **kwargs: object) -> object:
-            client.propose = propose
-            elsewhere(lambda: raw("CREATE TABLE another (id INTEGER PRIMARY KEY)"))
-            return propose(*args, **kwargs)
-
-        with pytest.raises(TransactionConflict, match="schema"), transaction.atomic():
+    def test_a_block_fails_on_a_newer_schema_if_one_of_its_statements_does(self) -> None:
+        make_another()
+        overtake(lambda: raw("DROP TABLE another"))
+        with pytest.raises(TransactionConflict, match="no such table"), transaction.atomic():
             Account.objects.create(name="ada")
-            Account.objects.create(name="bob")
-            client.propose = late
-        raw("DROP TABLE another")
+            raw("INSERT INTO another VALUES (1)")
         assert not Account.objects.exists()
 
     def test_a_statement_on_an_older_schema_runs_again(self) -> None:
@@ -183,17 +169,19 @@ class TestMigration(TransactionTestCase):
 
         def late(*args: object, **kwargs: object) -> object:
             client.propose = propose
-            elsewhere(lambda: raw("CREATE TABLE another (id INTEGER PRIMARY KEY)"))
+            client.unlock(args[0])
+            elsewhere(make_another)
             return propose(*args, **kwargs)
 
         for write in (
             lambda: Account.objects.update(balance=models.F("balance") + 1),
             lambda: Account.objects.create(name="bob"),
+            lambda: raw("UPDATE backend_account SET balance = balance + 1"),
         ):
             client.propose = late
             write()
             raw("DROP TABLE another")
-        assert Account.objects.count() == 2
+        assert dict(Account.objects.values_list("name", "balance")) == {"ada": 2, "bob": 1}
 
 
 class TestStatements(TransactionTestCase):
@@ -272,7 +260,7 @@ class TestQuotedName(TransactionTestCase):
     """Django takes `db_table` as it is where it is quoted already; SQLite has it without the quotes."""
 
     @isolate_apps("tests.backend")
-    def test_keys_are_leased_for_the_table_that_it_means(self) -> None:
+    def test_keys_are_reserved_for_the_table_that_it_means(self) -> None:
         class Quoted(models.Model):
             name = models.CharField(max_length=9)
 
@@ -282,21 +270,11 @@ class TestQuotedName(TransactionTestCase):
 
         with connection.schema_editor() as editor:
             editor.create_model(Quoted)
-        client = type(connection.replication.client)
-        lease_keys = client.lease_keys
-        asked = set()
-
-        def lease(self: object, table: str, count: int, **behind: int) -> range:
-            asked.add(table)
-            return lease_keys(self, table, count, **behind)
-
-        try:
-            with mock.patch.object(client, "lease_keys", lease):
-                Quoted.objects.create(name="blind")
-                with transaction.atomic():
-                    Quoted.objects.create(name="in a block")
-                    Quoted.objects.create(name="another")
-            assert asked == {"backend_Quoted"}
-            assert elsewhere(lambda: Quoted.objects.count()) == 3
-        finally:
-            raw('DROP TABLE "backend_Quoted"')
+        self.addCleanup(raw, 'DROP TABLE "backend_Quoted"')
+        Quoted.objects.create(name="blind")
+        with transaction.atomic():
+            mine = Quoted.objects.create(name="mine")
+            connection.replication.transaction.give_way()
+            theirs = elsewhere(lambda: Quoted.objects.create(name="theirs"))
+        assert (mine.pk, theirs.pk) == (2, 3)
+        assert Quoted.objects.get(pk=2).name == "mine"

@@ -15,7 +15,6 @@ from raftdjango.backends.sqlite3.capture.tables import read_spec
 from raftdjango.backends.sqlite3.statements.blind import (
     Quoted,
     insert_operation,
-    insert_shape,
     numbers_in,
 )
 from raftdjango.backends.sqlite3.statements.where import change_where
@@ -101,7 +100,7 @@ def test_changes_with_a_condition(seed: int) -> None:
     old, new = sqlite3.connect(":memory:", isolation_level=None), apsw.Connection(":memory:")
     old.execute(DDL)
     new.execute(DDL)
-    quoted = Quoted(read_spec(old, "t"), lambda name: f'"{name}"')
+    quoted = Quoted(read_spec(old, "t"))
     travelled = 0
     for number in range(3_000):
         if number % 50 == 0:
@@ -131,7 +130,7 @@ def test_numbers_in_inserts() -> None:
     old, new = sqlite3.connect(":memory:"), apsw.Connection(":memory:")
     new.execute(DDL)
     old.execute(DDL)
-    shape = insert_shape(old, read_spec(old, "t"), ["id", "r", "d"])
+    shape = Quoted(read_spec(old, "t")).insert_shape(("id", "r", "d"))
     assert shape is not None
     draw = random.Random(1)
     for key in range(20_000):

@@ -9,7 +9,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django.db import IntegrityError, connection
+from django.db import IntegrityError, connection, connections
 from django.db.models import (
     BigIntegerField,
     Case,
@@ -32,11 +32,11 @@ from django.test.utils import isolate_apps
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.backends.sqlite3.statements import execution as statements
+from raftdjango.backends.sqlite3.statements.unexecuted import DELETED_ROWS_MIN
 from raftdjango.exceptions import TransactionConflict
 from tests.backend.blind_models import Everything, NamedKey, Place, Visit
 from tests.backend.blind_support import both_ways, committed, never_blind, overtake
-from tests.backend.helpers import raw
+from tests.backend.helpers import elsewhere, raw
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -262,7 +262,7 @@ def test_any_expression_that_travels_equals_executing_it(proposed, seed):
 
 @committed
 def test_a_large_delete_by_a_calculated_decimal_leaves_other_rows():
-    count = statements.ROWS_MIN
+    count = DELETED_ROWS_MIN
     ALL.bulk_create([Everything(amount=10, integer=n) for n in (1, 50) for _ in range(count)])
     cheap = ALL.alias(total=F("amount") * F("integer")).filter(total__lt=100)
     assert cheap.delete()[0] == count
@@ -289,17 +289,38 @@ def test_foreign_keys_are_checked() -> None:
 
 
 def many() -> None:
-    """More rows than a block's DELETE has executed at once."""
-    ALL.bulk_create([Everything(char="a", integer=n) for n in range(statements.ROWS_MIN)])
+    """Make so many rows that a `delete()` of them sends its condition."""
+    ALL.bulk_create([Everything(char="a", integer=n) for n in range(DELETED_ROWS_MIN)])
     ALL.create(char="b")
 
 
+def change_the_schema() -> None:
+    elsewhere(lambda: (raw("CREATE TABLE odd (id integer PRIMARY KEY)"), raw("DROP TABLE odd")))
+
+
 @committed
-def test_a_large_delete_waits_for_its_blocks_commit(proposed: list[list[str]]) -> None:
+def test_after_a_change_of_the_schema_an_update_still_travels_as_its_condition(proposed):
     many()
+    ALL.filter(char="a").update(big=1)
+    change_the_schema()
+    proposed.clear()
+    assert ALL.filter(char="a").update(big=2) == DELETED_ROWS_MIN
+    assert proposed == [["ChangeWhere"]]
+
+
+@committed
+@pytest.mark.parametrize("mode", [None, "IMMEDIATE", "DEFERRED"])
+@pytest.mark.parametrize(
+    "before", [list, connections.close_all, change_the_schema], ids=["known", "new", "changed"]
+)
+def test_a_large_delete_travels_as_its_condition(proposed, monkeypatch, mode, before):
+    many()
+    before()
+    connection.ensure_connection()
+    monkeypatch.setattr(connection, "transaction_mode", mode)
     proposed.clear()
     deleted = ALL.filter(char="a").delete()
-    assert deleted == (statements.ROWS_MIN, {"backend.Everything": statements.ROWS_MIN})
+    assert deleted == (DELETED_ROWS_MIN, {"backend.Everything": DELETED_ROWS_MIN})
     assert proposed == [["ChangeWhere"]]
     assert ALL.get().char == "b"
 
@@ -308,7 +329,7 @@ def test_a_large_delete_waits_for_its_blocks_commit(proposed: list[list[str]]) -
 def test_whatever_follows_it_in_the_block_sees_what_it_did(proposed: list[list[str]]) -> None:
     many()
     proposed.clear()
-    with atomic():
+    with atomic(savepoint=False):
         ALL.filter(char="a")._raw_delete("default")  # As a delete() that cascades begins.
         assert ALL.get().char == "b"
         ALL.create(char="c")
@@ -326,16 +347,17 @@ def test_other_rows_than_it_told_of_are_a_conflict() -> None:
     overtake(lambda: ALL.filter(integer=0).delete())
     with pytest.raises(TransactionConflict):
         ALL.filter(char="a").delete()
-    assert ALL.count() == statements.ROWS_MIN
+    assert ALL.count() == DELETED_ROWS_MIN
 
 
 @committed
 @pytest.mark.parametrize("where", [Q(), Q(char="a") | Q(char="b")], ids=["all", "some"])
-def test_rows_that_come_meanwhile_stay(where):
+def test_rows_that_come_meanwhile_are_not_deleted_untold(where):
     many()
     overtake(lambda: ALL.create(char="a", text="new"))
-    assert ALL.filter(where).delete()[0] == statements.ROWS_MIN + 1
-    assert ALL.get().text == "new"
+    with pytest.raises(TransactionConflict):
+        ALL.filter(where).delete()
+    assert ALL.count() == DELETED_ROWS_MIN + 2
 
 
 @committed
@@ -344,23 +366,20 @@ def test_a_row_that_no_longer_meets_the_condition_is_a_conflict():
     overtake(lambda: ALL.filter(integer=0).update(char="kept"))
     with pytest.raises(TransactionConflict):
         ALL.filter(char="a").delete()
-    assert ALL.count() == statements.ROWS_MIN + 1
+    assert ALL.count() == DELETED_ROWS_MIN + 1
 
 
 @committed
-def test_in_a_block_it_is_executed_so_that_new_rows_do_no_harm():
+def test_a_large_delete_that_loses_the_lock_to_other_rows_is_replayed():
     many()
-    with atomic():
-        assert ALL.filter(char="a").delete()[0] == statements.ROWS_MIN
-        overtake(lambda: ALL.create(char="a"))
-        assert not connection.replication.transaction.block.waiting
-        Place.objects.create(name="audit")
-    assert ALL.filter(char="a").count() == 1
+    overtake(lambda: ALL.create(char="b"))
+    assert ALL.filter(char="a").delete()[0] == DELETED_ROWS_MIN
+    assert [row.char for row in ALL.all()] == ["b", "b"]
 
 
 @committed
 def test_rows_are_not_named_by_rowids_that_a_migration_changes():
-    NamedKey.objects.bulk_create(NamedKey(name=f"k{n}") for n in range(statements.ROWS_MIN + 1))
+    NamedKey.objects.bulk_create(NamedKey(name=f"k{n}") for n in range(DELETED_ROWS_MIN + 1))
     NamedKey.objects.filter(name="k0").delete()
 
     def renumber_and_create():
@@ -371,7 +390,7 @@ def test_rows_are_not_named_by_rowids_that_a_migration_changes():
     overtake(renumber_and_create)
     with pytest.raises(TransactionConflict):
         NamedKey.objects.all().delete()
-    assert NamedKey.objects.count() == statements.ROWS_MIN + 1
+    assert NamedKey.objects.count() == DELETED_ROWS_MIN + 1
 
 
 @pytest.fixture
@@ -392,7 +411,7 @@ def model_of(transactional_db):
 def test_a_large_delete_that_cascades_within_its_table(model_of):
     columns = "id integer PRIMARY KEY, other integer REFERENCES odd ON DELETE CASCADE"
     odd = model_of(columns, IntegerField(primary_key=True)).objects
-    count = statements.ROWS_MIN
+    count = DELETED_ROWS_MIN
     odd.bulk_create(odd.model(n, 1 if n > 1 else None) for n in range(1, count + 1))
     odd.filter(pk__gt=0).delete()
     assert not odd.exists()

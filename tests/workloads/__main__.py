@@ -35,12 +35,8 @@ def main(arguments: list[str] | None = None) -> int:
         report = again(options.judge)
         tell(narrate(report))
         return int(report.wrong)
-    names = options.workloads or WORKLOADS
-    for name in names:
-        if why := WORKLOADS[name].unavailable():
-            tell(f"{name} is left out: {why}")
     plan = Plan(
-        workloads=tuple(name for name in names if not WORKLOADS[name].unavailable()),
+        workloads=tuple(options.workloads or WORKLOADS),
         faults=tuple(f for f in options.faults or FAULTS if f != "none"),
         seed=random.randrange(1_000_000) if options.seed is None else options.seed,
         seconds=options.seconds,

@@ -53,6 +53,7 @@ GOOD: list[tuple[str, list[Operation], Any]] = [
     ("bank", [unknown("transfer", ["read", 1, 2, 9])], balances()),
     ("bank", [unknown("transfer", ["read", 1, 2, 9])], balances(a1=-9, a2=9)),
     ("append", [op("block", [["append", 1, 5]], [None]), op("block", [["read", 1]], [[5]])], {"1": [5]}),
+    ("append-deferred", [op("block", [["append", 1, 5]], [None], at=(0, 1)), op("block", [["read", 1]], [[]], at=(2, 3), node="n2")], {"1": [5]}),
     ("set", [op("create", [1]), failed("create", [2]), unknown("create", [3])], [1]),
     ("set", [op("bulk", [1, 2]), unknown("bulk", [3, 4])], [1, 2, 3, 4]),
     ("unique", [op("create", ["x", "me"], ["me", True])], CREATED),
@@ -62,9 +63,9 @@ GOOD: list[tuple[str, list[Operation], Any]] = [
     ("parents", [*BORN, op("delete", 1, 2)], {"parents": [], "children": []}),
     ("parents", [*BORN, unknown("delete", 1)], {"parents": [], "children": []}),
     ("parents", [*BORN, op("delete", 1, 0, at=(0, 1))], BIRTHS),
-    ("skew", [op("leave", [4, 0], [8, 9]), op("leave", [4, 1], [8, 9])], [[4, 8], [4, 9]]),
+    ("skew", [op("leave", [4, 0], [8, 9]), failed("leave", [4, 1], "Declined: ...")], [[4, 8]]),
     ("skew-locked", [op("leave", [4, 0], [8, 9]), unknown("leave", [4, 1])], [[4, 8]]),
-    ("skew-serializable", [op("leave", [4, 0], [8, 9]), failed("leave", [4, 1])], [[4, 8]]),
+    ("skew-deferred", [op("leave", [4, 0], [8, 9]), failed("leave", [4, 1])], [[4, 8]]),
     ("counter", [op("add", 1, 1), op("read", 1, 1, at=(10, 11)), op("read", 1, 0, at=(10, 11), node="n2")], {"1": 1, "2": 0}),
     ("counter", [op("add", 1, 1, at=(0, 1)), op("read bounded", 1, 0, at=(1.1, 3), node="n2")], {"1": 1, "2": 0}),
     ("counter", [unknown("add", 1), op("read", 1, 0)], {"1": 1, "2": 0}),
@@ -84,7 +85,9 @@ BAD: list[tuple[str, list[Operation], Any, str]] = [
     ("bank", [unknown("transfer", ["read", 1, 2, 9])], balances(a1=-9), "no choice of transfers"),
     ("append", [op("block", [["read and append", 1, 5]], [[]]), op("block", [["read and append", 1, 6]], [[]])], {"1": [5, 6]}, "G-single"),
     ("append", [op("block", [["append", 1, 5]], [None])], {"1": []}, "lost"),
-    ("append-serializable", [op("block", [["read", 1], ["append", 2, 5]], [[], None]), op("block", [["read", 2], ["append", 1, 6]], [[], None])], {"1": [6], "2": [5]}, "G2"),
+    ("append", [op("block", [["append", 1, 5]], [None], at=(0, 1)), op("block", [["read", 1], ["append", 2, 6]], [[], None], at=(2, 3), node="n2")], {"1": [5], "2": [6]}, "G-single-realtime"),
+    ("append", [op("block", [["read", 1], ["append", 2, 5]], [[], None]), op("block", [["read", 2], ["append", 1, 6]], [[], None])], {"1": [6], "2": [5]}, "G2"),
+    ("append-deferred", [op("block", [["read", 1], ["append", 2, 5]], [[], None]), op("block", [["read", 2], ["append", 1, 6]], [[], None])], {"1": [6], "2": [5]}, "G2"),
     ("set", [op("create", [1])], [], "lost"),
     ("set", [op("create", [1])], [1, 1], "2 times"),
     ("set", [failed("create", [1])], [1], "failed, but there"),
@@ -108,9 +111,10 @@ BAD: list[tuple[str, list[Operation], Any, str]] = [
     ("parents", [op("delete", 1, 1, at=(0, 1)), op("child", [1, 7], at=(2, 3))], {"parents": [], "children": []}, "born to what was deleted"),
     ("parents", [failed("child", [1, 7])], BIRTHS, "failed, but there"),
     ("skew", [op("leave", [4, 0], [8, 9])], [], "lost"),
+    ("skew", [op("leave", [4, 0], [8, 9]), op("leave", [4, 1], [8, 9])], [[4, 8], [4, 9]], "no doctor is left"),
     ("skew", [failed("leave", [4, 0])], [[4, 8]], "no client was told"),
     ("skew-locked", [op("leave", [4, 0], [8, 9]), unknown("leave", [4, 1])], [[4, 8], [4, 9]], "no doctor is left"),
-    ("skew-serializable", [op("leave", [4, 0], [8, 9]), op("leave", [4, 1], [8, 9])], [[4, 8], [4, 9]], "no doctor is left"),
+    ("skew-deferred", [op("leave", [4, 0], [8, 9]), op("leave", [4, 1], [8, 9])], [[4, 8], [4, 9]], "no doctor is left"),
     ("counter", [op("add", 1, 1)], {"1": 0, "2": 0}, "counter 1 is 0"),
     ("counter", [failed("add", 1)], {"1": 1, "2": 0}, "counter 1 is 1"),
     ("counter", [op("add", 1, 0)], {"1": 1, "2": 0}, "of no row"),
@@ -135,20 +139,15 @@ def test_bad_histories(name: str, operations: list[Operation], final: Any, text:
 
 
 def test_every_workload_has_a_good_and_a_bad_history() -> None:
-    assert {name for name, *_ in GOOD} == set(WORKLOADS) - {"append-serializable"}
+    assert {name for name, *_ in GOOD} == set(WORKLOADS)
     assert {name for name, *_ in BAD} == set(WORKLOADS)
 
 
 def test_a_run_in_which_nothing_happened_is_told() -> None:
     finals: dict[str, Any] = {"bank": balances(), "counter": {"1": 0, "2": 0}, "append": {}}
-    finals["append-serializable"] = {}
+    finals["append-deferred"] = {}
     finals["parents"] = {"parents": [], "children": []}
     for name, workload in WORKLOADS.items():
         found = workload.judge([], finals.get(name, []))
         assert found.violations == []
         assert found.missing, name
-
-
-def test_skew_must_appear_without_serializable() -> None:
-    found = WORKLOADS["skew"].judge([op("leave", [4, 0], [8, 9])], [[4, 8]])
-    assert found.missing == ["write skew"]

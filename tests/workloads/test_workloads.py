@@ -11,7 +11,6 @@ from tests.workloads.runner import HISTORY, Plan, Report, run
 
 pytestmark = pytest.mark.cluster
 
-AVAILABLE = [name for name, workload in WORKLOADS.items() if not workload.unavailable()]
 FAULTS = (
     "kill-leader",
     "kill-follower",
@@ -24,11 +23,11 @@ FAULTS = (
 
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
-    plan = Plan(tuple(AVAILABLE), FAULTS, seed=random.randrange(1_000_000), seconds=10)
+    plan = Plan(tuple(WORKLOADS), FAULTS, seed=random.randrange(1_000_000), seconds=10)
     return run(plan, tmp_path_factory.mktemp("workloads"))
 
 
-@pytest.mark.parametrize("name", AVAILABLE)
+@pytest.mark.parametrize("name", WORKLOADS)
 def test_a_workload_shows_no_violation(report: Report, name: str) -> None:
     wrong = report.explain(name)
     assert not wrong, (

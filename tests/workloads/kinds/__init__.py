@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.workloads.kinds.append import Appends, SerializableAppends
+from tests.workloads.kinds.append import Appends, DeferredAppends
 from tests.workloads.kinds.bank import Bank
 from tests.workloads.kinds.base import Workload
 from tests.workloads.kinds.counter import Counters
@@ -10,7 +10,7 @@ from tests.workloads.kinds.own_writes import OwnWrites
 from tests.workloads.kinds.parents import Parents
 from tests.workloads.kinds.register import Registers
 from tests.workloads.kinds.sets import Sets
-from tests.workloads.kinds.skew import LockedSkew, SerializableSkew, Skew
+from tests.workloads.kinds.skew import DeferredSkew, LockedSkew, Skew
 from tests.workloads.kinds.unique import UniqueNames
 
 WORKLOADS: dict[str, Workload] = {
@@ -19,13 +19,13 @@ WORKLOADS: dict[str, Workload] = {
         Registers,
         Bank,
         Appends,
-        SerializableAppends,
+        DeferredAppends,
         Sets,
         UniqueNames,
         Parents,
         Skew,
         LockedSkew,
-        SerializableSkew,
+        DeferredSkew,
         Counters,
         OwnWrites,
     )

@@ -74,10 +74,6 @@ class Workload(ABC):
     promise: ClassVar[str]
     """What a run of it proves, in one line."""
 
-    def unavailable(self) -> str:
-        """Why it cannot run; empty if it can."""
-        return ""
-
     def prepare(self, seconds: float) -> None:  # noqa: B027 - most need nothing
         """Make the rows that must be there first; on one node, once."""
 

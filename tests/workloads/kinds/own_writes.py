@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 from collections.abc import Sequence
 from http.cookies import SimpleCookie
-from importlib.util import find_spec
 from typing import Any
 
 from django.http import HttpRequest, HttpResponse
@@ -22,12 +21,6 @@ TIMEOUT_S = 30.0
 class OwnWrites(Workload):
     name = "own-writes"
     promise = "with the middleware's cookie or header, a user reads what it wrote, on whatever node"
-
-    def unavailable(self) -> str:
-        there = find_spec("raftdjango.middleware") and find_spec(
-            "raftdjango.middleware.read_your_writes"
-        )
-        return "" if there else "there is no raftdjango.middleware.ReadYourWritesMiddleware yet"
 
     def choose(self, client: Client) -> tuple[str, Any]:
         node = client.rng.choice(sorted(client.sites))

@@ -1,35 +1,35 @@
-"""Two doctors leave, each because the other stays: the anomaly that snapshots allow."""
+"""Two doctors want to leave, each because the other stays.  One of them must stay."""
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from django.db import transaction
 from django.db.models import QuerySet
 
+from raftdjango.transaction import transaction_mode
 from tests.workloads.history import Operation
-from tests.workloads.kinds.append import no_serializable
 from tests.workloads.kinds.base import OVERTIME_S, Client, Declined, Findings, Workload
 from tests.workloads.models import Doctor
 
 SHIFT_S = 0.2
+FAR = 1_000_000
 
 
 class Skew(Workload):
     name = "skew"
-    promise = "write skew is possible with atomic(): the documentation says so, and it is so"
+    promise = "write skew is not possible with atomic()"
     first_shift = 0
-    may_happen = True
 
     def rows(self) -> QuerySet[Doctor]:
         return Doctor.objects.all()
 
-    def block(self) -> AbstractContextManager[Any]:
-        return transaction.atomic()
+    def mode(self) -> AbstractContextManager[Any]:
+        return nullcontext()
 
     def prepare(self, seconds: float) -> None:
         shifts = range(self.first_shift, self.first_shift + int((seconds + OVERTIME_S) / SHIFT_S))
@@ -45,7 +45,7 @@ class Skew(Workload):
 
     def perform(self, client: Client, action: str, argument: Any) -> Any:
         shift, place = argument
-        with self.block():
+        with self.mode(), transaction.atomic():
             staying = self._staying(client, shift)
             if len(staying) < 2:
                 raise Declined("the other has left")
@@ -83,39 +83,25 @@ class Skew(Workload):
             if operation.ok
             and 2 * operation.argument[0] + operation.argument[1] not in left[operation.argument[0]]
         ]
-        if not self.may_happen:
-            for shift in empty:
-                who = [o for o in operations if o.argument[0] == shift and not o.failed]
-                violations.append(
-                    "\n".join([f"no doctor is left on shift {shift}:", *map(str, who)])
-                )
-            return Findings(violations, [] if left else ["a doctor who left"])
-        return Findings(violations, [] if empty else ["write skew"])
-
-
-FAR = 1_000_000
+        for shift in empty:
+            who = [o for o in operations if o.argument[0] == shift and not o.failed]
+            violations.append("\n".join([f"no doctor is left on shift {shift}:", *map(str, who)]))
+        return Findings(violations, [] if left else ["a doctor who left"])
 
 
 class LockedSkew(Skew):
     name = "skew-locked"
     promise = "write skew is not possible where both rows are read with select_for_update()"
     first_shift = 2 * FAR
-    may_happen = False
 
     def rows(self) -> QuerySet[Doctor]:
         return Doctor.objects.select_for_update()
 
 
-class SerializableSkew(Skew):
-    name = "skew-serializable"
-    promise = "write skew is not possible with serializable()"
+class DeferredSkew(Skew):
+    name = "skew-deferred"
+    promise = "write skew is not possible in DEFERRED blocks, which read before they have the lock"
     first_shift = FAR
-    may_happen = False
 
-    def unavailable(self) -> str:
-        return no_serializable()
-
-    def block(self) -> AbstractContextManager[Any]:
-        from raftdjango.transaction import serializable
-
-        return serializable()  # type: ignore[no-any-return]
+    def mode(self) -> AbstractContextManager[Any]:
+        return transaction_mode("DEFERRED")

@@ -93,6 +93,9 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
 
     def _told_keys(self, rows: Sequence[Sequence[Any]]) -> ToldKeys:
         field, returned = self._key_field, list(self.returning_fields or ())
+        rows = [
+            row for row in rows if isinstance(row, tuple | list)
+        ]  # A row factory may make anything.
         keys = [row[place] for place, each in enumerate(returned) if each is field for row in rows]
         if type(field) not in ORDINARY_KEYS:
             keys = [field.get_db_prep_value(key, self.connection) for key in keys]

@@ -106,9 +106,8 @@ class Capture:
     def _prepare(self) -> None:
         """Make the journal; not before it is needed, since most connections only read."""
         columns = ", ".join(f"c{position}" for position in range(self._width))
-        conflict = partial(
-            getattr, self.guard, "conflict"
-        )  # It must not keep the connection alive.
+        # The function must not keep the connection alive.
+        conflict = partial(getattr, self.guard, "conflict")
         with self.guard.unlocked():
             # By the driver's own method, so that it does not count as one of the project's.
             sqlite3.Connection.create_function(self.connection, _CONFLICT, 0, conflict)

@@ -169,18 +169,3 @@ def lock_to_write() -> None:
     """Have the open block take the cluster's write lock, and SQLite's own."""
     connection.replication.transaction.take_lock()
     connection.replication.transaction.start_writing()
-
-
-@contextmanager
-def refreshing(function: Callable[[], Any]) -> Iterator[None]:
-    """Run the function on other connections before the next wait for a fresh view."""
-    client = connection.replication.client
-    refresh, left = client.refresh, [function]
-
-    def late(*, timeout_s: float) -> Any:
-        if left:
-            elsewhere(left.pop())
-        return refresh(timeout_s=timeout_s)
-
-    with mock.patch.object(client, "refresh", late):
-        yield

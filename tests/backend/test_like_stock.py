@@ -232,6 +232,10 @@ def test_deferred_foreign_keys_are_checked(follows: str) -> None:
     for sql in ("REPLACE INTO part VALUES (1, '', 7)", f"INSERT INTO part VALUES (1, {BAD}, 7)"):
         with pytest.raises(IntegrityError, match="FOREIGN KEY"):
             raw(sql)
+    raw(SCHEMA[2])
+    with pytest.raises(IntegrityError, match="FOREIGN KEY"), transaction.atomic():
+        raw("INSERT INTO seen VALUES ('x')")
+        raw("INSERT INTO part VALUES (1, '', 7)")
     assert raw("SELECT id FROM part") == []
 
 

@@ -386,9 +386,8 @@ class Capture:
     def read_journal(self) -> Journal:
         """The entries, and the specs that they name: a rollback forgets both."""
         journal = self._read()
-        may_replace = any(spec.amid_triggers for spec in self.specs.values())
-        has_replaced = may_replace and any(op == REPLACING for _, op, _ in journal.entries)
-        if not ((journal.has_raw_text or has_replaced) and self.minds_foreign_keys()):
+        has_statements = any(op in {REPLACING, STATEMENT} for _, op, _ in journal.entries)
+        if not ((journal.has_raw_text or has_statements) and self.minds_foreign_keys()):
             return journal
         written = {self.specs[number].name for number, _, _ in journal.entries if number}
         return journal._replace(keys_hold=foreign_keys_hold(self.connection, written))

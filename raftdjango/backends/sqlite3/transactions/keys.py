@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import OperationalError
 
 from raftdjango.client import proposal_ids
-from raftdjango.writeset import Command, Insert, KeyLease, Statement, VerdictKind, encode_command
+from raftdjango.writeset import Command, Insert, KeyLease, VerdictKind, encode_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -107,7 +107,7 @@ class Keys:
                 del unseen[each.table.name]
                 if not unseen:
                     break
-        if unseen and Statement not in map(type, operations):
+        if unseen:
             self._used = unseen
             self.reserve(client, token)
 

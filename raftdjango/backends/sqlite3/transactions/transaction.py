@@ -384,7 +384,7 @@ class Transaction:
             if nested.active and nested.takes_write(statement):
                 return
             self.block.writes = True
-            self.block.changes_schema |= statement.kind is Kind.SCHEMA
+            self.block.changes_schema |= statement.kind is Kind.SCHEMA or statement.as_statement
             writes.capture(self.local, statement)
         elif statement.kind is Kind.RELEASE and nested.is_outermost(savepoint_name(statement.sql)):
             nested.commit(savepoint_name(statement.sql), statement)
@@ -471,7 +471,7 @@ class Transaction:
             self._prepare()
         write_set = commit.collect(replication, journal, condition)
         self._close_local()
-        if self.lock.hold is not None:
+        if self.lock.hold is not None and not block.changes_schema:
             operations = write_set.operations if write_set else ()
             block.keys.reserve_ignored(replication.client, self.lock.token, operations)
         if write_set is not None:

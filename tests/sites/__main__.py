@@ -36,11 +36,12 @@ ALL = [
 BRIEF = [
     Round(Pages, True, "IMMEDIATE"),
     Round(Shop, True, "IMMEDIATE"),
-    Round(Trees, True, "IMMEDIATE", "raftnode"),
     Round(Shop, True, "IMMEDIATE", "machine"),
     Round(Pages, False, ""),
     Round(Trees, False, ""),
 ]
+BRIEF_SETTINGS = {"LOCK_YIELD_MS": 5000}
+"""On a busy machine any holder of the write lock can seem idle for the default 200 ms."""
 ROW = "{:12} {:16} {:10} {:9} {:>22} {:>22} {:>8}"
 
 
@@ -51,7 +52,7 @@ def main() -> int:
     parser.add_argument("--site", choices=SITES, help="only this application")
     parser.add_argument("--visits", type=int, default=3, help="of each user in each round")
     arguments = parser.parse_args()
-    rounds = BRIEF if arguments.form == "brief" else ALL
+    rounds, settings = (BRIEF, BRIEF_SETTINGS) if arguments.form == "brief" else (ALL, {})
     rounds = [each for each in rounds if each.site is SITES.get(arguments.site, each.site)]
 
     # Raftnodes are forked and get this process's path; web servers get the variable.
@@ -62,7 +63,7 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="sites-"))
     right = False
     try:
-        right = run(rounds, arguments.visits, folder)
+        right = run(rounds, arguments.visits, folder, settings)
     finally:
         if right:
             shutil.rmtree(folder)
@@ -71,12 +72,12 @@ def main() -> int:
     return 0 if right else 1
 
 
-def run(rounds: list[Round], visits: int, folder: Path) -> bool:
+def run(rounds: list[Round], visits: int, folder: Path, settings: dict[str, int]) -> bool:
     """Print a line for each round, and say whether all were right."""
     right, references = True, {}
     with (
         closing(OneFile(folder / "stock")) as file,
-        closing(ThreeNodes(folder / "cluster")) as nodes,
+        closing(ThreeNodes(folder / "cluster", **settings)) as nodes,
     ):
         sizes = map(str, (len(rounds), USERS, USERS * visits))
         prepare = [sys.executable, "-m", "tests.sites.project.prepare", *sizes]

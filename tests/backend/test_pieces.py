@@ -13,7 +13,7 @@ from raftdjango.testing.consensus import InProcessClient
 from raftdjango.transaction import serializable
 from raftdjango.writeset import Stage, Unstage
 from tests.backend.blind_support import committed
-from tests.backend.helpers import elsewhere
+from tests.backend.helpers import elsewhere, raw
 from tests.backend.models import Account, Booking, Tag
 
 pytestmark = committed
@@ -77,6 +77,13 @@ def test_rows_of_several_tables_keep_their_order(proposed):
         Booking.objects.bulk_create(Booking(account=first, amount=n) for n in range(7))
     assert proposed == [["InsertStaged", "Insert", "InsertStaged"]]
     assert [each.amount for each in first.booking_set.order_by("pk")] == list(range(7))
+
+
+def test_one_statement_of_many_short_rows_travels_in_pieces(proposed):
+    """Django 6.1 opens no transaction for it."""
+    raw(f'INSERT INTO "backend_tag" ("slug") VALUES {", ".join(["(%s)"] * 13)}', list(range(13)))
+    assert proposed == [["InsertStaged"]]
+    assert Tag.objects.count() == 13
 
 
 def test_long_rows_make_short_pieces(monkeypatch):

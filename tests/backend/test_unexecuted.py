@@ -112,7 +112,7 @@ PROGRAMS = {
     "rows": (PLAIN, TWO, (ID, 9, "z"), *new("w"), (IDS, None, "u", 5, "v")),
     "mixed keys": (PLAIN, (f"{IDS}, (%s, %s)", None, "x", 50, "y", None, "z")),
     "odd keys": (PLAIN, *[(ID, key, repr(key)) for key in ("5", 6.0, -1, 0, "x", 1.5, b"7", 5)]),
-    "constraints": (PLAIN, TWO, *new("x"), (AB, 5, 5, None), (AB, 5, 5, 0), (IDS, 5, 5, 6, 5)),
+    "constraints": (PLAIN, TWO, *new("x", "x"), (AB, 5, 5, None), (AB, 5, 5, 0), (IDS, 5, 5, 6, 5)),
     "parameters": (PLAIN, (ID, 1), (ID, 1, 2, 3), *new(2**63, [1], "a\0b"), (SET, 1)),
     "a surrogate": (PLAIN, TWO, *new("\ud800"), (SET, "\ud800", 1, 9), (DELETE, "\ud800", 1)),
     "names": (

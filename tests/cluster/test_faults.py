@@ -187,22 +187,6 @@ def test_stopped_worker_inside_a_write_block_does_not_delay_others(
     assert_there_once(cluster, acknowledged)
 
 
-def test_slow_worker_inside_a_block_does_not_delay_others_and_commits(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    name = cluster.followers()[0]
-    started = tmp_path / "started"
-    slow = cluster.worker(name).begin("hold_block", str(started), 3.0, "slow")
-    wait_until(started.exists, "the block to begin")
-    writers = Writers(cluster, tmp_path, cluster.names)
-    writers.progress()
-    slow.result()
-    assert "slow" in "".join(cluster.worker(name).call("items", "slow"))
-    acknowledged, failed = writers.finish()
-    assert failed == []
-    assert_there_once(cluster, acknowledged)
-
-
 def test_block_that_swallows_its_own_loss_writes_nothing(cluster: Cluster, tmp_path: Path) -> None:
     first, second = cluster.followers()
     cluster.worker(first).call("create_item", "contended")

@@ -98,7 +98,7 @@ def test_keys_far_above_and_the_last_one(shared: Cluster, six: list[Worker]) -> 
     assert six[5].call("create_with_key", LARGEST, "the last one") == LARGEST
     shared.assert_equal()
     for script in ("given", "four_tables"):
-        with pytest.raises(WorkerError, match="project_item has no keys left") as caught:
+        with pytest.raises(WorkerError, match="database or disk is full") as caught:
             six[4].call(script, "behind the last one", *([1] if script == "given" else []))
         assert caught.value.kind == "OperationalError"
     six[1].call("delete_items")

@@ -54,8 +54,9 @@ def test_no_write_fails_during_an_upgrade(
     shutil.copy(Path(__file__).with_name("upgrading.py"), former / "tests/cluster")
     with (former / "tests/cluster/scripts.py").open("a") as scripts:
         scripts.write("from tests.cluster.upgrading import *\n")
-    # On a busy machine a block of the first release fails if it is idle for so long.
-    cluster.settings["LOCK_YIELD_MS"] = 5000
+    # On a busy machine a raftnode starts more slowly than workers of the first release expect.
+    with (former / "raftdjango/client/absence.py").open("a") as absence:
+        absence.write("GRACE_S = 30.0\n")
     cluster.roots = dict.fromkeys(cluster.names, former)
     cluster.start()
     first = cluster.worker(cluster.leader())

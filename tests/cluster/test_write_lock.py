@@ -53,7 +53,8 @@ def test_a_holder_that_yielded_fails_if_an_answer_has_changed(
         holder.call("create_item", case)
     assert first.value.kind == "TransactionConflict"
     assert "IMMEDIATE" in first.value.message
-    holder.call("leave")
+    with pytest.raises(WorkerError, match="TransactionConflict"):
+        holder.call("leave")
     assert site.look("items", case) == {}
 
 

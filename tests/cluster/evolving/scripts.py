@@ -122,11 +122,7 @@ def migrate_rows(started_file: str, go_on_file: str) -> None:
         while not Path(go_on_file).exists():
             time.sleep(0.01)
 
-    with (
-        mock.patch.object(module.Migration, "operations", [migrations.RunPython(insert)]),
-        # Else the other one had to wait for the end of a stopped process' turn.
-        mock.patch("raftdjango.management.commands.migrate.longest_turn_s", lambda: 0.1),
-    ):
+    with mock.patch.object(module.Migration, "operations", [migrations.RunPython(insert)]):
         migrate_to("0002")
 
 

@@ -10,7 +10,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
 
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-stop demo-clean test test-fast test-slow test-newer test-django test-django-live test-third-party check \
-        docs proto soak soak-nodes workloads sites two-hours mutants coverage bench bench-core clean
+        docs proto soak soak-nodes workloads sites oracle two-hours mutants coverage bench bench-core clean
 
 help: ## Show this
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'

@@ -38,9 +38,11 @@ class Faults:
         self._lines = random.expovariate(1 / self._mean_lines)
         self._threads: list[threading.Thread] = []
         self._errors: list[Exception] = []
+        self._is_on = False
 
     @contextmanager
     def happening(self) -> Iterator[None]:
+        self._is_on = True
         sys.settrace(self._trace if self._left else None)
         try:
             yield
@@ -52,7 +54,10 @@ class Faults:
             raise self._errors[0]
 
     def before_proposal(self) -> None:
-        """Few lines lie between a proposal and its outcome, so deaths there get a chance of their own."""
+        """Few lines lie between a proposal and its outcome, so faults get a chance of their own here."""
+        if self._is_on and self._random.random() < 0.2:
+            self._take("unlock", "before the proposal", 0)
+            time.sleep(0.1)  # Another transaction can commit meanwhile.
         if self._may_die and self._random.random() < 0.03:
             timer = threading.Timer(self._random.uniform(0, 0.003), self._strike, ["die", ""])
             self._threads.append(timer)

@@ -29,7 +29,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 def test_the_cluster_behaves_like_one_file(run: Run) -> None:
     for number, (mode, faults) in enumerate(islice(cycle(KINDS), ROUNDS_MAX), 1):
-        wrong = run.play(mode, faults, seconds=3)
+        wrong = run.play(mode, faults, seconds=2.5)
         assert not wrong, "\n".join([*wrong, f"The round's folder is in {run.folder}."])
         if number >= len(KINDS) and all(run.counts[what] for what in MUST_HAPPEN):
             return
@@ -38,4 +38,4 @@ def test_the_cluster_behaves_like_one_file(run: Run) -> None:
 
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_caught(run: Run, mistake: str) -> None:
-    assert any(run.play(None, "lock", seconds=2, mistake=mistake) for _ in range(ROUNDS_MAX))
+    assert any(run.play("DEFERRED", "lock", seconds=2, mistake=mistake) for _ in range(ROUNDS_MAX))

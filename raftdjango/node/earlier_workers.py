@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -33,12 +34,17 @@ KEYS_MAX, TABLES_MAX = 1024 * 1024, 4096
 
 Given = Callable[["range | Refusal"], None]
 
+_leasing: dict[bytes, float] = {}
+"""The deadlines of leases that are on their way.  A worker may wait for one while it keeps the applier waiting."""
+
 
 @contextmanager
 def applier_waits(group_dir: Path, since_ns: int) -> Iterator[None]:
     """Tell the workers since when the applier waits: the file's first word says so while its first byte is locked."""
     import fcntl  # Windows has none, and imports this module for the system checks.
 
+    if max(_leasing.copy().values(), default=0) > time.monotonic():
+        since_ns = 1  # That is so long ago that workers give way at once.
     with ExitStack() as stack:
         with suppress(OSError):  # Only a node of an earlier release makes the file.
             file = os.open(group_dir / SHARED_FILE, os.O_RDWR)
@@ -80,6 +86,7 @@ class Leases:
         size = count if asked.exact else count + SPARE_KEYS
 
         def settled(end: Applied | Refusal) -> None:
+            _leasing.pop(command.proposal_id, None)
             if isinstance(end, Refusal) and end.reason is not Reason.UNCERTAIN:
                 given(end)  # A worker whose node stops, or is busy, asks again.
             elif isinstance(end, Refusal) or end.verdict is None:
@@ -97,6 +104,7 @@ class Leases:
 
         expires_at_ms = self._cluster_time_ms() + 2 * (timeout_ms + 1000)
         command = Command(proposal_ids.next(), expires_at_ms, KeyLease(name, size))
+        _leasing[command.proposal_id] = deadline
         self._proposals.submit(
             command.proposal_id, encode_command(command), deadline=deadline, settled=settled
         )

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 from raftcore.errors import NotLeader, TransferRefused
 from raftcore.messages import TimeoutNow
 from raftcore.types import Role
+from raftdjango.client import proposal_ids
+from raftdjango.client.channel_pb2 import TakeTurn, TurnState
 from raftdjango.node.consensus.loop import monotonic_ms
 from raftdjango.node.limits import DRAIN_S, TRANSFER_S
 from raftdjango.writeset import MEMBERS_LEVEL, HandOver, member_name
@@ -24,8 +26,11 @@ if TYPE_CHECKING:
 SETTLED_MS = 10_000
 """How long a leader has been one before it looks whether another should be."""
 HEARD_MS = 1000
+TURN_S = 10.0
+"""How long a node waits for its turn at a leader of the first release."""
 
 logger = logging.getLogger("raftdjango.node")
+_campaigns: dict[Group, asyncio.Future[None]] = {}
 
 
 async def hand_over(group: Group, to: str | None = None) -> None:
@@ -59,9 +64,26 @@ def ask_to_lead(group: Group) -> None:
         return
     if group.level >= MEMBERS_LEVEL:
         group.proposals.submit_own(HandOver(group.node_id))
-    else:
-        # The first release hands over only when it stops.  An election is safe at any time.
-        group.consensus.receive(TimeoutNow(group.term, group.leader))
+    elif group not in _campaigns:
+        _campaigns[group] = asyncio.ensure_future(_campaign(group))
+        _campaigns[group].add_done_callback(lambda _: _campaigns.pop(group))
+
+
+async def _campaign(group: Group) -> None:
+    """Begin an election, since the first release hands over only when it stops.
+
+    Only a node that has the whole log can win, so it first stops all writes by taking an exclusive turn.
+    """
+    token, term = proposal_ids.next(), group.term
+    told: list[TurnState] = []
+    group.locks.take(TakeTurn(proposal_id=token), deadline=group.now() + TURN_S, told=told.append)
+    try:
+        has_turn = await until(lambda: bool(told), TURN_S) and told[0].begun
+        if has_turn and group.term == term and group.leader and not group.stopping:
+            group.consensus.receive(TimeoutNow(term, group.leader))
+            await until(lambda: group.term > term, TRANSFER_S)
+    finally:
+        group.locks.end(token)
 
 
 def spread(groups: Collection[Group]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -12,8 +13,9 @@ import pytest
 from raftcore.messages import TimeoutNow
 from raftdjango.applier import Applied
 from raftdjango.client.channel_pb2 import LeaseKeys
+from raftdjango.node import earlier_workers
 from raftdjango.node.earlier_workers import KEYS_MAX, SHARED_FILE, SPARE_KEYS, Leases, applier_waits
-from raftdjango.node.handing_over import ask_to_lead
+from raftdjango.node.handing_over import ask_to_lead, until
 from raftdjango.node.peers.peer_pb2 import Turn
 from raftdjango.node.writes.proposals import Reason, Refusal
 from raftdjango.write_lock.leader import GATHER_S, LIMIT_S
@@ -26,6 +28,7 @@ from raftdjango.writeset import (
     VerdictKind,
     decode_command,
 )
+from tests.node.nodes import PATIENCE_S
 from tests.write_lock.world import deleting
 
 TURN = {"patience_ms": 0, "longest_ms": 0, "holder": ""}
@@ -125,12 +128,31 @@ def test_an_upgraded_voter_asks_to_lead():
     assert group.mock_calls == []
     group.core.membership.voters.add("n2")
     ask_to_lead(group)
-    group.level = 1
-    ask_to_lead(group)
-    assert group.mock_calls == [
-        mock.call.proposals.submit_own(HandOver("n2")),
-        mock.call.consensus.receive(TimeoutNow(7, "n1")),
-    ]
+    assert group.mock_calls == [mock.call.proposals.submit_own(HandOver("n2"))]
+
+
+def test_against_the_first_release_it_campaigns_only_with_the_whole_log(world, n2, n3):
+    make_earlier(world, "n1", Turn.END)
+    n2.core, n2.level = SimpleNamespace(membership=SimpleNamespace(voters={"n2"})), 1
+    n2.consensus, n2.applies = mock.Mock(), False
+    n3.write(b"before")
+
+    async def scenario():
+        ask_to_lead(n2)
+        ask_to_lead(n2)
+        await asyncio.sleep(0.05)
+        world.settle()
+        n3.write(b"held back")
+        await asyncio.sleep(0.05)
+        assert (world.log, len(world.keeper), n2.consensus.mock_calls) == ([b"before"], 2, [])
+        n2.applies = True
+        world.settle()
+        assert await until(lambda: n2.consensus.mock_calls, PATIENCE_S)
+        assert n2.consensus.mock_calls == [mock.call.receive(TimeoutNow(n2.term, "n1"))]
+        n2.follow(None)
+        assert await until(lambda: not n2.locks.is_held_here, PATIENCE_S)
+
+    asyncio.run(scenario())
 
 
 # -- leases of keys --------------------------------------------------------------------------------
@@ -215,7 +237,11 @@ print(int.from_bytes(file.read(8), sys.byteorder))
 """
 
 
-def test_workers_can_read_that_the_applier_waits(tmp_path):
+def test_workers_can_read_that_the_applier_waits_and_give_way_at_once_for_a_lease(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(earlier_workers, "_leasing", {})
+
     def look():
         return subprocess.check_output([sys.executable, "-c", LOOK, shared], text=True).strip()
 
@@ -226,3 +252,11 @@ def test_workers_can_read_that_the_applier_waits(tmp_path):
     with applier_waits(tmp_path, 77):
         assert look() == "locked 77"
     assert look() == "0"
+    proposals = mock.Mock()
+    leases, asked = Leases(proposals, cluster_time_ms=lambda: 0), LeaseKeys(table="t", count=1)
+    leases.lease(asked, timeout_ms=1000, deadline=float("inf"), given=lambda keys: None)
+    with applier_waits(tmp_path, 77):
+        assert look() == "locked 1"
+    proposals.submit.call_args.kwargs["settled"](Refusal(Reason.BUSY, ""))
+    with applier_waits(tmp_path, 77):
+        assert look() == "locked 77"

@@ -121,7 +121,7 @@ def test_what_transactions_had_before_is_theirs_unless_others_have_it(table: Row
     assert end(table, b"1") == [b"3"]
 
 
-def test_a_write_meets_the_rows_of_others_and_a_statement_meets_every_holder(
+def test_a_write_meets_the_rows_of_others_and_a_statement_meets_none(
     table: RowLocks,
 ) -> None:
     table.ask(b"1", [A])
@@ -130,7 +130,7 @@ def test_a_write_meets_the_rows_of_others_and_a_statement_meets_every_holder(
     assert table.in_the_way(b"w", encode_command(Command(b"w", 0, Barrier()))) == []
     pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
     ddl = WriteSet(1, (Statement("CREATE TABLE x (y)", (), pins),))
-    assert table.in_the_way(b"w", encode_command(Command(b"w", 0, ddl))) == [A, B]
+    assert table.in_the_way(b"w", encode_command(Command(b"w", 0, ddl))) == []
 
 
 # -- all sequences ---------------------------------------------------------------------------------

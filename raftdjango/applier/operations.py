@@ -138,7 +138,7 @@ class Operations:
 
     def _end_statement(self) -> None:
         """The driver leaves a statement under way if it cannot decode a text.  That would fail a later DROP."""
-        self._cursor.execute("")
+        self._cursor.execute("SELECT 1 WHERE 0")
 
     def _is_verdict(self, error: Exception) -> bool:
         """Whether every node meets this error, also one whose applier is not `bounded`."""

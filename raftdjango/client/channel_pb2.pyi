@@ -186,7 +186,7 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class TurnState(_message.Message):
-    __slots__ = ("begun", "index", "taken", "waiting", "wanted", "why", "stopping")
+    __slots__ = ("begun", "index", "taken", "waiting", "wanted", "why", "stopping", "locked_tables")
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TAKEN_FIELD_NUMBER: _ClassVar[int]
@@ -194,6 +194,7 @@ class TurnState(_message.Message):
     WANTED_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
     STOPPING_FIELD_NUMBER: _ClassVar[int]
+    LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
     begun: bool
     index: int
     taken: _containers.RepeatedScalarFieldContainer[int]
@@ -201,7 +202,8 @@ class TurnState(_message.Message):
     wanted: bool
     why: str
     stopping: bool
-    def __init__(self, begun: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., why: _Optional[str] = ..., stopping: bool = ...) -> None: ...
+    locked_tables: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, begun: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., why: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "message")

@@ -68,6 +68,8 @@ class _Asker:
     name: str = ""
     """The process that has asked for the write lock.  Workers of earlier releases name none."""
     limit_s: float = LIMIT_S
+    was_sent_back: bool = False
+    """Whether its proposal has met the rows of others."""
     rows_at: float = 0.0
     """When it was last granted rows."""
 
@@ -269,10 +271,11 @@ class LockKeeper:
         if is_earlier and (proposal_id == self.holder or _is_lease(command)):
             return None
         if proposal_id == self.holder:
-            rows = self.rows.in_the_way(proposal_id, command)
-            if rows and not self.rows.is_waiting(proposal_id):
-                # In a deadlock this is refused, and the write passes.
-                self.rows.ask(proposal_id, rows)
+            # It waits once at most, or queue workers that lock one row after another would starve it.
+            asker = self._askers[proposal_id]
+            if not asker.was_sent_back and (rows := self.rows.in_the_way(proposal_id, command)):
+                asker.was_sent_back = True
+                self.rows.ask(proposal_id, rows)  # A deadlock is refused, so the write passes.
             return NotAppended.LOCKED if self.rows.is_waiting(proposal_id) else None
         # The holder reserves its keys under ids that begin with its token.
         if not is_write(command) or (self.holder and proposal_id.startswith(self.holder)):
@@ -282,7 +285,7 @@ class LockKeeper:
         if (
             self.holder
             or self._unheard
-            or (not passes_rows and self.rows.in_the_way(proposal_id, command))
+            or (not passes_rows and self.rows.in_the_way(proposal_id, command) != [])
         ):
             self._held.setdefault(proposal_id, self._view.now())
             return NotAppended.HELD
@@ -363,7 +366,13 @@ class LockKeeper:
             not self.rows.others_have_any(token) and now - self._rows_without_lock_at > ROWS_LIMIT_S
         )
         self._has_all_rows = rows_are_free or not self._askers[token].name
-        self._answer(token, Turn.GRANTED, index=self._granted_index, rows_are_free=rows_are_free)
+        self._answer(
+            token,
+            Turn.GRANTED,
+            index=self._granted_index,
+            rows_are_free=rows_are_free,
+            locked_tables=self.rows.locked_tables(token),
+        )
 
     def pause(self, seconds: float) -> None:
         """Ask the holder to yield, and grant the lock to no other for so long: leadership is to move."""

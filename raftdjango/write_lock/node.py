@@ -27,6 +27,8 @@ LAG_MAX = 256
 """A node that has more committed entries to apply does not ask for the write lock: all would wait for it."""
 WANTED_S = 0.5
 """How long it holds that others wait, once the leader has said so."""
+APPLIER_WAIT_S = 2.0
+"""After so long, entries that change no rows count as waiting for the holder, too."""
 WELCOME_S = 3.0
 """How long a node waits for a leader of this release, before it makes do with the turns of an earlier one."""
 REQUESTS_MAX = 2**31
@@ -96,6 +98,8 @@ class _Transaction:
     silence_s: float = 0.0
     """How long its worker may be silent while others wait; 0 for as long as it likes."""
     heard_at: float = 0.0
+    applied_at: float = 0.0
+    """When its worker last asked while this node had applied all that is committed."""
     wanted_at: float = float("-inf")
     said_at: float = float("-inf")
 
@@ -172,6 +176,8 @@ class Locks:
         if transaction is None or transaction.lock is None:
             return TurnState()
         transaction.heard_at = self._view.now()
+        if self._view.applied_index >= self._view.commit_index:
+            transaction.applied_at = transaction.heard_at
         return TurnState(begun=True, wanted=self._is_wanted(transaction))
 
     def unlock(self, token: bytes) -> None:
@@ -200,7 +206,9 @@ class Locks:
     def _is_wanted(self, transaction: _Transaction) -> bool:
         is_told = self._view.now() - transaction.wanted_at < WANTED_S
         is_older_leader = not self._is_welcome and self._view.now() - self._leader_since > WELCOME_S
-        return is_told or is_older_leader or self._is_draining
+        # A holder that has written keeps this machine's applier waiting, and so its fresh reads.
+        holds_up = transaction.heard_at - transaction.applied_at > APPLIER_WAIT_S
+        return is_told or holds_up or is_older_leader or self._is_draining
 
     # -- a request's way -----------------------------------------------------------------------
 
@@ -211,7 +219,13 @@ class Locks:
         if granted and request.told and (take.at_once or view.applied_index >= granted.index):
             self._begin(token, transaction, request, granted)
             return
-        if view.applied_index < view.commit_index and view.has_caught_up and not view.held_up():
+        # A large entry may take long to reach a majority.  A leader that has none steps down by itself.
+        awaited = max(request.after, granted.index if granted else 0) if view.leader else 0
+        if (
+            view.applied_index < max(view.commit_index, awaited)
+            and view.has_caught_up
+            and not view.held_up()
+        ):
             request.progress_at = now
         if take.patience_ms:
             is_late = now - request.progress_at >= take.patience_ms / 1000
@@ -274,9 +288,15 @@ class Locks:
         if request.take.rows:
             transaction.rows.append(kept)
         else:
-            transaction.lock, transaction.heard_at = kept, self._view.now()
+            transaction.lock = kept
+            transaction.heard_at = transaction.applied_at = self._view.now()
             transaction.silence_s = request.take.silence_ms / 1000
-        state = TurnState(begun=True, index=granted.index, taken=granted.taken)
+        state = TurnState(
+            begun=True,
+            index=granted.index,
+            taken=granted.taken,
+            locked_tables=granted.locked_tables,
+        )
         self._settle(token, transaction, state)
 
     def _give_up(self, token: bytes, transaction: _Transaction, request: _Request) -> None:

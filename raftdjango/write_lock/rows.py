@@ -65,14 +65,14 @@ class RowLocks:
         """Whether another transaction has locked a row."""
         return len(self._rows_of) > self.has_any(token)
 
-    def in_the_way(self, token: bytes, command: bytes) -> list[Place]:
-        """The rows of other transactions that a command may write."""
-        if not self.others_have_any(token):
-            return []
-        places = written(command, self._columns)
-        if places is None:  # It may write any row.  To wait for one row of each holder is enough.
-            return [min(rows) for other, rows in self._rows_of.items() if other != token]
-        return [place for place in places if self._holder_of.get(place, token) != token]
+    def locked_tables(self, token: bytes) -> list[str]:
+        """The tables that have locked rows, unless all of these are the transaction's own."""
+        return list(self._columns) if self.others_have_any(token) else []
+
+    def in_the_way(self, token: bytes, command: bytes) -> list[Place] | None:
+        """The rows of other transactions that a command writes; None if only the applier can tell."""
+        places = written(command, self._columns) if self.others_have_any(token) else []
+        return places and [place for place in places if self._holder_of.get(place, token) != token]
 
     def ask(
         self, token: bytes, rows: Sequence[Place], wanted: Wanted = Wanted.WAIT

@@ -30,21 +30,7 @@ _WRITES = frozenset(
         pb.Command.RESTORE_FIELD_NUMBER,
     }
 )
-COMPARED_MAX = 500
-"""Operations of one command that the leader compares one by one, some microseconds each.  If a command has
-more, and writes to a table with claimed rows, it counts as writing all rows."""
-KEYS_BYTES_MAX = 8 * 1024
-"""Likewise for the keys of one operation."""
-STATEMENT_MARK = bytes(
-    [
-        pb.Operation.KIND_FIELD_NUMBER << 3,
-        pb.Operation.STATEMENT,
-        pb.Operation.SQL_FIELD_NUMBER << 3 | 2,
-    ]
-)
-"""Somewhere in every command that has a statement, and hardly ever in another."""
-CHANGE_WHERE = pb.Operation.CHANGE_WHERE
-"""Its rows are known once it is applied."""
+CHANGE_WHERE, STATEMENT = pb.Operation.CHANGE_WHERE, pb.Operation.STATEMENT
 BY_KEYS = (pb.Operation.BLIND_UPDATE, pb.Operation.BLIND_DELETE)
 READS = (pb.Operation.READ, pb.Operation.UPDATE)
 """Without new values they change nothing."""
@@ -120,28 +106,24 @@ def is_write(command: bytes) -> bool:
 def written(
     command: bytes, claimed: Mapping[str, Collection[tuple[str, ...]]]
 ) -> list[Place] | None:
-    """Places that a command writes, in tables and by columns that are `claimed`; None: perhaps all.
+    """Places that a command writes, in tables and by columns that are `claimed`.
 
-    An update is known by a unique constraint's columns only if it sets all of them.
+    None if it changes rows of such a table by a condition.  The rows of statements are not known, and neither are
+    unique values in many inserts, or in an update that does not set all columns of the constraint.
     """
-    if STATEMENT_MARK in command:
-        return None
     try:
         write_set = pb.Command.FromString(command).write_set  # Empty, where the body is another.
         tables = [_Columns(table, claimed.get(table.name, ())) for table in write_set.tables]
         if not any(table.claimed for table in tables):
             return []
-        if len(write_set.operations) > COMPARED_MAX:
-            return None
         places: list[Place] = []
         for operation in write_set.operations:
-            if (table := tables[operation.table]).claimed:
-                is_many = operation.rows or len(operation.key) > KEYS_BYTES_MAX
-                if is_many or operation.kind == CHANGE_WHERE:
+            if operation.kind != STATEMENT and (table := tables[operation.table]).claimed:
+                if operation.kind == CHANGE_WHERE:
                     return None
                 table.add_written(operation, places)
     except (DecodeError, MalformedCommand, IndexError):
-        return None  # The applier will say what is wrong with it.
+        return []  # The applier will say what is wrong with it.
     return places
 
 
@@ -165,12 +147,12 @@ class _Columns:
         if not new and kind in READS:
             return
         if key := operation.key:
-            if kind in BY_KEYS:
+            if kind in BY_KEYS or operation.rows:
                 keys = unpack_rows(key, self.key_width)
                 places.extend([(self.name, (), pack_row(each)) for each in keys])
             else:
                 places.append((self.name, (), key))
-        if not new:
+        if not new or operation.rows:
             return
         given = list(operation.columns) or range(self.width)
         row: Row = ()

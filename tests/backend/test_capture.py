@@ -11,7 +11,7 @@ from django.db import connection, models, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3.capture.journal import changes_between, same
+from raftdjango.backends.sqlite3.capture.journal import changes_between
 from raftdjango.backends.sqlite3.capture.triggers import KEPT_TABLES_MAX, WIDTH_MIN
 from raftdjango.writeset import Delete, Insert, Update, Value
 from tests.backend.helpers import elsewhere, entries, kinds, only, raw
@@ -162,20 +162,13 @@ class TestValues(TransactionTestCase):
                 raw("INSERT INTO loose VALUES (%s, %s)", [number, value])
         found = elsewhere(lambda: raw("SELECT a FROM loose ORDER BY id"))
         for expected, (value,) in zip(values, found, strict=True):
-            assert same(expected, value), (expected, value)
+            assert repr(value) == repr(expected)
         for number, value in enumerate(reversed(values)):
             raw("UPDATE loose SET a = %s WHERE id = %s", [value, number])
         found = elsewhere(lambda: raw("SELECT a FROM loose ORDER BY id DESC"))
         for expected, (value,) in zip(values, found, strict=True):
-            assert same(expected, value), (expected, value)
+            assert repr(value) == repr(expected)
         raw("DROP TABLE loose")
-
-    def test_one_and_one_point_zero_are_different(self) -> None:
-        assert not same(1, 1.0)
-        assert not same(0.0, -0.0)
-        assert not same("1", b"1")
-        assert same(None, None)
-        assert same(1.5, 1.5)
 
 
 class TestTables(TransactionTestCase):
@@ -252,4 +245,3 @@ def test_a_change_is_what_sqlite_would_store_otherwise(
     old: Value, new: Value, changed: bool
 ) -> None:
     assert bool(changes_between((1, old), (1, new))) is changed
-    assert same(old, new) is not changed

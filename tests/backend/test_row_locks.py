@@ -288,3 +288,22 @@ def test_ordinary_code_loses_nothing_and_one_of_many_creates(mode):
 
     assert {sum(each) for each in zip(*together(work, 4), strict=True)} == {1}
     assert balance() == balance("bob") == 4 * ROUNDS
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_writer_of_a_locked_row_is_told_its_count_after_the_wait(deletes):
+    @transaction.atomic
+    def block() -> int:
+        waiting = Account.objects.filter(name="ada", balance=0)
+        return waiting._raw_delete("default") if deletes else waiting.update(name="eve")
+
+    with kept("ada") as go_on, beside(block) as writer:
+        until(lambda: keeper().rows.rows_asked)
+        go_on()
+    assert (writer.result(), names(), balance()) == (0, ["ada", "bob"], 1)
+
+
+def test_many_new_rows_do_not_wait_for_a_locked_one():
+    with kept("ada"):
+        Account.objects.bulk_create(Account(name=f"new {number}") for number in range(600))
+        assert len(keeper().rows) == 1

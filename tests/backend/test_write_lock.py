@@ -528,3 +528,19 @@ def test_a_swallowed_failure_cannot_make_a_block_return_unsaved(name):
         with without_node(), suppress(Exception):
             SWALLOWED[name]()
     assert names() == ["ada"]
+
+
+def test_a_conflict_leaves_no_atomic_block_open_with_autocommit_off():
+    Account.objects.create(name="eve")
+    transaction.set_autocommit(False)
+    try:
+        Account.objects.filter(pk=Account.objects.get(name="eve").pk).update(balance=1)
+        connection.replication.transaction.give_way()
+        elsewhere(lambda: Account.objects.filter(name="eve").update(balance=2))
+        for _ in range(2):
+            with pytest.raises(TransactionConflict), transaction.atomic():
+                Account.objects.count()
+            assert not connection.in_atomic_block
+    finally:
+        transaction.rollback()
+        transaction.set_autocommit(True)

@@ -9,7 +9,7 @@ import pytest
 
 from raftdjango.node.peers.peer_pb2 import Turn
 from raftdjango.write_lock.leader import GATHER_S, SILENCE_S
-from raftdjango.write_lock.node import REPEAT_S
+from raftdjango.write_lock.node import APPLIER_WAIT_S, REPEAT_S
 from tests.write_lock.world import SENT_BACK, Node, deleting
 
 
@@ -219,3 +219,12 @@ def test_after_any_disorder_all_are_served_and_nothing_is_left(world, seed):
         assert each.take(b"last")
         each.end(b"last")
         assert all(each.ends.get(proposal_id) is not SENT_BACK for proposal_id in world.log)
+
+
+def test_a_holder_that_keeps_its_own_applier_waiting_is_wanted(n2, world):
+    assert n2.take(b"t")
+    n2.applies = False
+    world.log.append(b"a barrier")
+    assert not n2.locks.keep(b"t").wanted
+    world.pass_time(APPLIER_WAIT_S + REPEAT_S)
+    assert n2.locks.keep(b"t").wanted

@@ -28,7 +28,6 @@ from raftdjango.writeset import (
     WriteSet,
     encode_command,
 )
-from raftdjango.writeset import claims as module
 from raftdjango.writeset.claims import decode_claims, encode_claims, is_write, place_of, written
 
 SEATS = Table("seat", ("id", "room", "row", "taken"), (0,))
@@ -84,20 +83,21 @@ def test_columns_that_the_write_set_does_not_have_are_not_found() -> None:
     assert written(command(Insert(OTHER, (7, "A", 3))), {"other": [("gone",)]}) == []
 
 
-def test_what_cannot_be_told_may_be_anything(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_applier_knows_the_rows_of_a_condition() -> None:
     claimed = {"seat": [KEY]}
-    ddl = Statement("CREATE TABLE x (y)", (), Pins(b"\0" * 16, "2026-01-01 00:00:00.000"))
-    assert written(command(Insert(OTHER, (7, "A", 3)), ddl), claimed) is None
     assert written(command(ChangeWhere(SEATS, (), "", ())), claimed) is None
     assert written(command(ChangeWhere(OTHER, (), "", ())), claimed) == []
-    assert written(b"\xff\xff", claimed) is None
-    several = command(*[Delete(SEATS, (key,), BEFORE) for key in range(3)])
-    other = command(*[Delete(OTHER, (key,), BEFORE) for key in range(3)])
-    monkeypatch.setattr(module, "COMPARED_MAX", 2)
-    assert written(several, claimed) is None
-    assert written(other, claimed) == [], "nothing is claimed there"
-    monkeypatch.setattr(module, "KEYS_BYTES_MAX", 5)
-    assert written(command(BlindDelete(SEATS, ((1,), (2,), (3,)))), claimed) is None
+    assert written(b"\xff\xff", claimed) == []
+
+
+def test_many_rows_and_rows_beside_statements_are_known() -> None:
+    ddl = Statement("CREATE TABLE x (y)", (), Pins(b"\0" * 16, "2026-01-01 00:00:00.000"))
+    deletes = [Delete(SEATS, (key,), BEFORE) for key in range(2000)]
+    inserts = [Insert(SEATS, (key, "A", key, 0)) for key in range(2000, 4000)]
+    found = written(command(ddl, *deletes, *inserts), {"seat": [KEY]})
+    assert found is not None
+    assert set(found) >= {place_of(seat(key)) for key in range(2000)}
+    assert written(command(ddl), {"seat": [KEY]}) == []
 
 
 def test_what_is_no_write_set_writes_no_rows() -> None:

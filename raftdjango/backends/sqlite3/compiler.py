@@ -106,7 +106,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
 
     def _field_without_key(self) -> Any:
         """The auto field whose values this statement leaves to the database."""
-        field = self.query.model._meta.auto_field
+        field = self.query.model._meta.concrete_model._meta.auto_field
         if field is None or id(field) in map(id, self.query.fields):
             return None
         # A subclass may store something else, which SQLite does not count up.

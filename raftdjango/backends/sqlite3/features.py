@@ -34,9 +34,6 @@ if django.VERSION >= (6, 0):
         "A default of Now() is a parameter of the INSERT, so that the SQL names its column": {
             "bulk_create.tests.BulkCreateTests.test_db_default_field_excluded",
         },
-        "No query is made to ask whether SQLite knows JSON": {
-            "backends.sqlite.test_features.FeaturesTests.test_supports_json_field_operational_error",
-        },
         "The file that warns is ours, which passes `serialize` on": {
             "backends.base.test_creation.TestDbCreationTests.test_serialize_deprecation",
         },

@@ -111,7 +111,7 @@ class ForwardAnswer(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardAnswer.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class Turn(_message.Message):
-    __slots__ = ("token", "kind", "index", "longest_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free")
+    __slots__ = ("token", "kind", "index", "longest_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free", "locked_tables")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[Turn.Kind]
@@ -160,6 +160,7 @@ class Turn(_message.Message):
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     HELD_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_ARE_FREE_FIELD_NUMBER: _ClassVar[int]
+    LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     kind: Turn.Kind
     index: int
@@ -172,7 +173,8 @@ class Turn(_message.Message):
     holder: str
     held_ms: int
     rows_are_free: bool
-    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[Turn.Kind, str]] = ..., index: _Optional[int] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[Turn.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ...) -> None: ...
+    locked_tables: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[Turn.Kind, str]] = ..., index: _Optional[int] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[Turn.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CopyPart(_message.Message):
     __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import datetime as dt
 import os
-from math import copysign
 from typing import TYPE_CHECKING
 
 from django.db import IntegrityError
@@ -27,6 +26,7 @@ from raftdjango.backends.sqlite3.capture.triggers import (
 from raftdjango.backends.sqlite3.capture.update_notes import gathered
 from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset import (
+    Claim,
     Delete,
     Insert,
     Operation,
@@ -44,7 +44,7 @@ from raftdjango.writeset.raw_text import RawText
 from raftdjango.writeset.row_statements import row_statement
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Container, Iterator, Sequence
 
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
@@ -90,6 +90,16 @@ def operations(journal: Journal) -> Iterator[Operation]:
         old, conflict = (), None
 
 
+def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[Claim]:
+    """The rows of these tables that were updated or deleted after so many entries of the journal."""
+    return [
+        Claim(table.name, (), table.key_of(values))
+        for number, op, values in capture.entries(after)
+        if op in {OLD, DELETED} and (table := capture.specs[number or 0].table).name in tables
+        if RawText not in map(type, table.key_of(values))
+    ]
+
+
 def _update(spec: TableSpec, old: Row, new: Row, assigned: Row) -> Update:
     """An update that fires the same triggers on the nodes as here.  With no changes it is a validated read."""
     table, changes = spec.table, changes_between(old, new)
@@ -106,10 +116,10 @@ def changes_between(old: Row, new: Row) -> tuple[tuple[int, Value], ...]:
     return tuple(
         (position, value)
         for position, (before, value) in enumerate(zip(old, new, strict=True))
-        # The most of `same()`, without calling it.
+        # SQLite tells 1 from 1.0, and -0.0 from 0.0.
         if type(before) is not type(value)
         or before != value
-        or (type(value) is float and not same(before, value))
+        or (value == 0 and repr(before) != repr(value))
     )
 
 
@@ -126,15 +136,6 @@ def _key(table: Table, row: Row) -> Row:
 def _bytes(value: Value) -> bytes:
     assert isinstance(value, bytes)
     return value
-
-
-def same(one: Value, other: Value) -> bool:
-    """Whether SQLite would store both alike: 1, 1.0 and -0.0 from 0.0 differ."""
-    if type(one) is not type(other) or one != other:
-        return False
-    if isinstance(one, float) and isinstance(other, float) and one == 0:
-        return copysign(1, one) == copysign(1, other)
-    return True
 
 
 def new_pins() -> Pins:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, watched_names
@@ -14,7 +13,7 @@ from raftdjango.writeset.pinning import has_word
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
 _ACTION = re.compile(r"\bON\s+(UPDATE|DELETE)\b", re.IGNORECASE)
 _TRIGGERS_SQL = (
@@ -104,7 +103,6 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
     key = tuple(position for _, position in sorted(ranked))
     table = Table(name, tuple(columns), key)
     lone = key[0] if len(key) == 1 else None
-    unique, others = _unique(connection, name, columns)
     triggers = connection.execute(_TRIGGERS_SQL, (name,)).fetchall()
     return TableSpec(
         table=table,
@@ -114,7 +112,7 @@ def _spec(connection: sqlite3.Connection, name: str, sql: str) -> TableSpec:
         defaults={row[1]: row[4] for row in described if row[4] is not None},
         has_actions=_ACTION.search(sql) is not None
         or any(CONDITION in text for text, _ in triggers),
-        kept_unique=frozenset(range(len(columns)) if others else chain(key, *unique)),
+        kept_unique=frozenset([*key, *_unique_places(connection, name, columns)]),
         resolves_conflicts=has_word(sql, "conflict"),
         numeric=frozenset(place for place, kind in enumerate(types) if _is_numeric(kind)),
         real=frozenset(place for place, kind in enumerate(types) if _is_real(kind)),
@@ -144,22 +142,14 @@ def _is_real(declared: str) -> bool:
     return is_it and _is_numeric(declared) and "INT" not in declared
 
 
-def _unique(
-    connection: sqlite3.Connection, name: str, columns: list[str]
-) -> tuple[tuple[tuple[int, ...], ...], bool]:
-    """Constraints apart from the key, by the columns' places; and whether there are others, of expressions or
-    of some rows.
-    """
-    found = []
-    others = False
-    for _, index, unique, origin, partial in connection.execute(
+def _unique_places(connection: sqlite3.Connection, name: str, columns: list[str]) -> Iterator[int]:
+    """The places of the columns in unique constraints; all, if one is of expressions or of some rows only."""
+    for _, index, unique, _, partial in connection.execute(
         f"PRAGMA main.index_list({quote(name)})"
     ).fetchall():
-        if not unique or origin == "pk":
-            continue
-        rows = connection.execute(f"PRAGMA main.index_info({quote(index)})").fetchall()
-        if partial or any(column not in columns for _, _, column in rows):
-            others = True
-        else:
-            found.append(tuple(columns.index(column) for _, _, column in rows))
-    return tuple(found), others
+        if unique:
+            named = [
+                row[2] for row in connection.execute(f"PRAGMA main.index_info({quote(index)})")
+            ]
+            is_plain = not partial and set(named) <= set(columns)
+            yield from map(columns.index, named if is_plain else columns)

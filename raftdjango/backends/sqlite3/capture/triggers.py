@@ -379,9 +379,9 @@ class Capture:
             return 0
         return self.connection.execute(f"SELECT max(seq) FROM temp.{JOURNAL}").fetchone()[0] or 0
 
-    def entries(self) -> list[tuple[int | None, str, Row]]:
-        """What was noted, in order: spec number, what happened, values."""
-        return list(self._read().entries)
+    def entries(self, after: int = 0) -> list[tuple[int | None, str, Row]]:
+        """What was noted after so many rows, in order: spec number, what happened, values."""
+        return list(self._read(after).entries)
 
     def read_journal(self) -> Journal:
         """The entries, and the specs that they name: a rollback forgets both."""
@@ -392,13 +392,13 @@ class Capture:
         written = {self.specs[number].name for number, _, _ in journal.entries if number}
         return journal._replace(keys_hold=foreign_keys_hold(self.connection, written))
 
-    def _read(self) -> Journal:
+    def _read(self, after: int = 0) -> Journal:
         if not self._prepared:
             return Journal([], {})
         # The table is at least `WIDTH_MIN` wide, and fetching its NULLs would take most of the time.
         width = max([4, *(len(spec.table.columns) for spec in self.specs.values())])
         columns = ", ".join(f"c{position}" for position in range(min(width, self._width)))
-        sql = f"SELECT spec, op, {columns} FROM temp.{JOURNAL} ORDER BY seq"
+        sql = f"SELECT spec, op, {columns} FROM temp.{JOURNAL} WHERE seq > {after} ORDER BY seq"
         with self.connection.lock:
             rows, is_raw = read_any_text(self.connection, lambda: self.connection.rows(sql))
         return Journal([(row[0], row[1], row[2:]) for row in rows], dict(self.specs), is_raw)

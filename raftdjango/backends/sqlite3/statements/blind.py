@@ -36,6 +36,49 @@ _CONSTANT_DEFAULT = re.compile(
     r"(NULL|TRUE|FALSE|[+-]?\s*(\d+(\.\d*)?|\.\d+)(E[+-]?\d+)?|0X[0-9A-F]+|X?'([^']|'')*')",
     re.IGNORECASE,
 )
+NAME = r'"(?:[^"]|"")++"'
+_INSERT = re.compile(
+    rf"INSERT INTO (?P<table>{NAME}) \((?P<columns>{NAME}(?:, {NAME})*+)\) VALUES "
+    rf"(?P<rows>(?P<row>\(%s(?:, %s)*+\))(?:, (?P=row))*+)"
+    rf"(?P<returning> RETURNING (?P=table)\.{NAME}(?:, (?P=table)\.{NAME})*+)?"
+)
+
+
+class Insert(NamedTuple):
+    """An INSERT whose values are all parameters."""
+
+    table: str
+    columns: tuple[str, ...]
+    rows: int
+    returning: tuple[str, ...]
+
+
+@lru_cache(maxsize=256)
+def read_insert(sql: str) -> Insert | None:
+    """Read an INSERT as Django writes it for plain values; None for any other statement."""
+    found = _INSERT.fullmatch(sql)
+    if found is None:
+        return None
+    columns = names_in(found["columns"])
+    if len(set(columns)) != len(columns) or found["row"].count("%s") != len(columns):
+        return None
+    returning = names_in(found["returning"] or "")[1::2]
+    return Insert(names_in(found["table"])[0], columns, found["rows"].count("("), returning)
+
+
+def names_in(sql: str) -> tuple[str, ...]:
+    """The quoted names in a text, without their quotes."""
+    return tuple(name[1:-1].replace('""', '"') for name in re.findall(NAME, sql))
+
+
+def converter(declared_type: str) -> Callable[[bytes], Any] | None:
+    """The function that the driver applies to the values of a column of that type."""
+    return sqlite3.converters.get(declared_type.partition(" ")[0].partition("(")[0])
+
+
+def size_of(values: Any) -> int:
+    """About how many bytes the values take in an entry."""
+    return len(values) + sum([len(each) for each in values if type(each) in {str, bytes}])
 
 
 class NotLiteral(Exception):

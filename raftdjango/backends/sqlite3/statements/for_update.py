@@ -10,17 +10,16 @@ which rows come may be the plan's choice, and a query for the keys alone has ano
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from django.db import NotSupportedError
 from django.db.models import Q
 from django.db.models.expressions import RawSQL
 from django.db.models.sql import compiler
 from django.db.models.sql.constants import CURSOR, MULTI, SINGLE
 
+from raftdjango.backends.sqlite3.statements.blind import converter
 from raftdjango.writeset import Claim, Wanted
 
 if TYPE_CHECKING:
@@ -31,10 +30,6 @@ if TYPE_CHECKING:
 
 JOBS_MAX = 900
 """So many keys fit among the parameters of a query in every SQLite."""
-SKIP_OTHERS = (
-    'select_for_update(skip_locked=True) cannot pass over rows of other tables than "{}" alone: name it, '
-    'too, by of=("self", ...).'
-)
 
 
 class SQLCompiler(compiler.SQLCompiler):
@@ -80,7 +75,7 @@ class SQLCompiler(compiler.SQLCompiler):
                 tables.append(spec.table)
                 for column in (spec.table.columns[place] for place in spec.table.key):
                     # A plus hides the declared type, so the driver gives the stored value.  It may cost an index.
-                    plus = "+" if _is_converted(spec.types[column]) else ""
+                    plus = "+" if converter(spec.types[column]) else ""
                     sql = f"{plus}{self._quoted(alias)}.{self.connection.ops.quote_name(column)}"
                     columns.append((RawSQL(sql, ()), (sql, ()), None))  # noqa: S611 - quoted
         self._extra += len(columns)
@@ -140,7 +135,8 @@ class SQLCompiler(compiler.SQLCompiler):
                 rows: list[Any] = (
                     cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall()
                 )
-            if not self._tables and wanted is not Wanted.WAIT:  # It has no rows to lock.
+            can_lock = self._has_own_keys if wanted is Wanted.SKIP else self._tables
+            if not can_lock and wanted is not Wanted.WAIT:
                 transaction.block.script.forget(cursor.answer)
                 transaction.for_update = wanted = Wanted.WAIT
                 continue
@@ -153,7 +149,7 @@ class SQLCompiler(compiler.SQLCompiler):
             if taken:
                 others = set(taken)
                 self._narrow(~self._any_of([row for row in claims if not others.isdisjoint(row)]))
-        if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX and self._has_own_keys:
+        if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX:
             # A queue worker may pass over any row, so a job that has come since is no conflict in its replay.
             executed = self.as_sql()[0]
             self._narrow(self._any_of(claims))
@@ -179,8 +175,6 @@ class SQLCompiler(compiler.SQLCompiler):
         )
 
     def _any_of(self, rows: list[list[Claim]]) -> Q:
-        if not self._has_own_keys:
-            raise NotSupportedError(SKIP_OTHERS.format(self.query.get_meta().db_table))
         return Q(
             pk__in=[key[0] if len(key) == 1 else key for key in (row[0].values for row in rows)]
         )
@@ -188,7 +182,3 @@ class SQLCompiler(compiler.SQLCompiler):
     def _narrow(self, condition: Q) -> None:
         self.query = self.query.clone()  # The original is the queryset's own.
         self.query.add_q(condition)
-
-
-def _is_converted(declared_type: str) -> bool:
-    return declared_type.partition(" ")[0].partition("(")[0] in sqlite3.converters

@@ -9,15 +9,21 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.capture.guard import PRODUCT_PREFIX
 from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.backends.sqlite3.cursor import Unexecuted
 from raftdjango.backends.sqlite3.statements import blind, explain
+from raftdjango.backends.sqlite3.statements.blind import (
+    NAME,
+    Insert,
+    names_in,
+    read_insert,
+    size_of,
+)
 from raftdjango.backends.sqlite3.statements.where import change_where
-from raftdjango.backends.sqlite3.transactions import commit
+from raftdjango.backends.sqlite3.transactions import commit, pieces
 from raftdjango.client import LockedOut
 from raftdjango.exceptions import NotReplicable
 from raftdjango.writeset import WHERE_LEVEL, BlindInsert, ChangeWhere, VerdictKind, WriteSet
@@ -30,55 +36,16 @@ if TYPE_CHECKING:
 
 KEYS_LEVEL = 2
 """From this level on, the applier chooses keys."""
-INSERT_BYTES_MAX = 4 * 1024 * 1024
-"""Larger INSERTs are transactions, which can travel in pieces."""
 DELETED_ROWS_MIN = 500
 """From so many rows on, `QuerySet.delete()` sends its condition."""
 SQLITES_OWN = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
 """The functions and collations that a condition may use, if the project has not replaced them."""
 
-_NAME = r'"(?:[^"]|"")++"'
-_TARGET = re.compile(rf"(INSERT) INTO ({_NAME})|(UPDATE) ({_NAME})|(DELETE) FROM ({_NAME})")
-_INSERT = re.compile(
-    rf"INSERT INTO (?P<table>{_NAME}) \((?P<columns>{_NAME}(?:, {_NAME})*+)\) VALUES "
-    rf"(?P<rows>(?P<row>\(%s(?:, %s)*+\))(?:, (?P=row))*+)"
-    rf"(?P<returning> RETURNING (?P=table)\.{_NAME}(?:, (?P=table)\.{_NAME})*+)?"
-)
+_TARGET = re.compile(rf"(INSERT) INTO ({NAME})|(UPDATE) ({NAME})|(DELETE) FROM ({NAME})")
 _ACTIONS_SQL = (
     "SELECT 1 FROM main.sqlite_master AS m, pragma_foreign_key_list(m.name) AS f"
     " WHERE m.type = 'table' AND f.\"table\" = ? COLLATE NOCASE AND f.on_delete != 'NO ACTION'"
 )
-
-
-class Insert(NamedTuple):
-    """An INSERT whose values are all parameters."""
-
-    table: str
-    columns: tuple[str, ...]
-    rows: int
-    returning: tuple[str, ...]
-
-
-@lru_cache(maxsize=256)
-def read_insert(sql: str) -> Insert | None:
-    """Read an INSERT as Django writes it for plain values; None for any other statement."""
-    found = _INSERT.fullmatch(sql)
-    if found is None:
-        return None
-    columns = _names(found["columns"])
-    if len(set(columns)) != len(columns) or found["row"].count("%s") != len(columns):
-        return None
-    returning = _names(found["returning"] or "")[1::2]
-    return Insert(_names(found["table"])[0], columns, found["rows"].count("("), returning)
-
-
-def _names(sql: str) -> tuple[str, ...]:
-    return tuple(name[1:-1].replace('""', '"') for name in re.findall(_NAME, sql))
-
-
-def size_of(values: Any) -> int:
-    """About how many bytes the values take in an entry."""
-    return len(values) + sum([len(each) for each in values if type(each) in {str, bytes}])
 
 
 def send(replication: Replication, statement: Statement) -> bool:
@@ -150,7 +117,7 @@ def _table(replication: Replication, statement: Statement) -> Quoted | None:
         return None
     verb, name = filter(None, target.groups())
     if (verb, name) not in capture.unexecuted:
-        capture.unexecuted[verb, name] = _read_table(replication, verb, _names(name)[0])
+        capture.unexecuted[verb, name] = _read_table(replication, verb, names_in(name)[0])
     return capture.unexecuted[verb, name]
 
 
@@ -211,8 +178,8 @@ def _inserts(
     insert, params, spec = read_insert(statement.sql), statement.params, quoted.spec
     if insert is None or len(params) != insert.rows * len(insert.columns):
         return ()
-    if not spec.types.keys() >= set(insert.returning) or (
-        insert.rows > 1 and size_of(params) > INSERT_BYTES_MAX
+    if not spec.types.keys() >= set(insert.returning) or pieces.is_large(
+        insert.rows, size_of(params)
     ):
         return ()
     shape, width = quoted.insert_shape(insert.columns), len(insert.columns)
@@ -261,7 +228,7 @@ def _answer(
 
 def _converted(value: Value, declared_type: str) -> Any:
     """A stored value as the driver gives it for a column of that declared type."""
-    convert = sqlite3.converters.get(declared_type.partition(" ")[0].partition("(")[0])
+    convert = blind.converter(declared_type)
     if value is None or convert is None:
         return value
     return convert(value if isinstance(value, bytes) else str(value).encode())

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.backends.sqlite3.base import FORMAT_QMARK_REGEX
 
 from raftdjango.backends.sqlite3.statements.blind import (
+    NAME,
     NUMERIC,
     REAL,
     NotLiteral,
@@ -31,18 +32,17 @@ if TYPE_CHECKING:
     from raftdjango.writeset import Row, Value
     from raftdjango.writeset.repeatable import Term
 
-_NAME = r'"(?:[^"]|"")++"'
 _CAST_PARAMETER = r"CAST\(\? AS (?P<type>NUMERIC|REAL)\)"
 _CAST = re.compile(rf"{_CAST_PARAMETER}|CAST(?=\(\()| AS NUMERIC(?=\))")
 """What Django puts around decimal values and calculations.  The log takes no casts."""
-_ARITHMETIC = re.compile(rf"(?:{_NAME}|[-+*?().\d ])++")
+_ARITHMETIC = re.compile(rf"(?:{NAME}|[-+*?().\d ])++")
 """Only here may casts go.  In a comparison they also make a number of the other side."""
 _COMPARISON = (
-    rf"(?:^|\(|\b(?:AND|OR|WHEN) )(?:{_NAME}\.)?{_NAME} "
+    rf"(?:^|\(|\b(?:AND|OR|WHEN) )(?:{NAME}\.)?{NAME} "
     r"(?:(?:[<>]=?|=) \?|BETWEEN \? AND \?|IN \(\?(?:, \?)*+\))(?=$|\)| (?:AND|OR|THEN)\b)"
 )
 _PARAMETERS = re.compile(rf"(?P<compared>{_COMPARISON})|{_CAST_PARAMETER}|\?")
-_TOKEN = re.compile(rf"{_NAME}|'[^']*'|\w+|\S")
+_TOKEN = re.compile(rf"{NAME}|'[^']*'|\w+|\S")
 BY_COLUMN = "by column"
 
 

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 from django.db import DatabaseError
 
 from raftdjango.backends.sqlite3.capture.journal import operations
+from raftdjango.backends.sqlite3.statements.blind import read_insert, size_of
 from raftdjango.backends.sqlite3.statements.classify import Kind
-from raftdjango.backends.sqlite3.statements.unexecuted import read_insert, size_of
 from raftdjango.backends.sqlite3.transactions.commit import encode, propose
 from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.conf import get_settings
@@ -57,6 +57,11 @@ UNSTAGE_S = 5.0
 """How long a worker waits for them to be deleted.  The applier prunes what is left."""
 
 
+def is_large(rows: int, size: int) -> bool:
+    """Whether so many rows, of `size` bytes together, may make enough pieces."""
+    return rows >= PIECES_MIN and max(rows / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
+
+
 def fits(replication: Replication, block: Block, journal: Journal) -> bool:
     """Whether the transaction is large, has read nothing, and only inserts."""
     rows = len(journal.entries)
@@ -77,7 +82,7 @@ def fits(replication: Replication, block: Block, journal: Journal) -> bool:
         rows, size = rows - insert.rows, size + size_of(each.params)
     return (
         not rows  # An INSERT that has failed has told of the rows in its way.
-        and max(len(journal.entries) / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
+        and is_large(len(journal.entries), size)
         and not journal.has_raw_text
         and size < STAGED_BYTES_MAX
         and replication.capture.minds_foreign_keys()

@@ -93,7 +93,7 @@ def _first_difference(transaction: Transaction, snapshot: Snapshot) -> Transacti
             capture.connection.execute(f"SAVEPOINT {quote(name)}")
     has_written = False
     for step in block.script.steps:
-        if transaction.lock.hold is not None and transaction.lock.hold.is_over:
+        if transaction.lock.hold is not None and transaction.lock.hold.must_yield():
             raise Interrupted
         has_written |= step.kind in WRITES
         is_sure = step.kind is Kind.READ and not (is_newer or has_written)

@@ -51,11 +51,6 @@ class Result:
                 self._shown.clear()
             self._digest.update(shown.encode("utf-8", "surrogatepass"))
 
-    @property
-    def is_empty(self) -> bool:
-        """Whether there was no row."""
-        return not self._size
-
     def equals(self, other: Result) -> bool:
         """Whether the same rows were given, in the same order."""
         if self._digest is None or other._digest is None:
@@ -93,7 +88,7 @@ class Answer:
 class Statement:
     """One call of a cursor."""
 
-    __slots__ = ("as_statement", "cursor", "kind", "many", "params", "sql")
+    __slots__ = ("as_statement", "cursor", "has_waited", "kind", "many", "params", "sql")
 
     def __init__(
         self,
@@ -109,6 +104,8 @@ class Statement:
         self.params = params
         self.many = many
         self.kind = classify(sql)
+        self.has_waited = False
+        """Whether it has waited for locked rows.  It does so once, or queue workers would starve it."""
         self.as_statement = as_statement
         """Whether its rows travel as the statement that writes them."""
 

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from django.db import OperationalError
 
+from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.statements import unexecuted, writes
 from raftdjango.backends.sqlite3.statements.classify import (
     SAVEPOINTS,
@@ -182,7 +183,7 @@ class Transaction:
         self._is_switching = True
         while True:
             try:
-                if lock.hold is not None and lock.hold.is_over:
+                if lock.hold is not None and lock.hold.must_yield():
                     self._yield()
                 if lock.hold is None and (writes or needs_lock or (reads and block.locks_to_read)):
                     self._wait_for_lock(optional=not (writes or needs_lock))
@@ -292,6 +293,8 @@ class Transaction:
             return
         if self.is_open and replication.wrapper.autocommit and not replication.beginning:
             self.roll_back()  # A signal handler's exception has broken off its beginning or its end.
+        if self.aborted is not None and statement.kind is Kind.SAVEPOINT:
+            return  # If it failed with autocommit off, Django would stay inside `atomic()` for ever.
         self.check()
         replication.nested.settle(statement.kind)
         if replication.beginning and (mode := begun_mode(sql)) is not None:
@@ -323,7 +326,7 @@ class Transaction:
 
     def _execute_in_block(self, statement: Statement) -> None:
         self._ensure_begun()
-        block, kind, nested = self.block, statement.kind, self.replication.nested
+        kind, nested = statement.kind, self.replication.nested
         if kind is Kind.READ:
             self.replication.freshness.inside_block()
         if nested.active:
@@ -332,29 +335,47 @@ class Transaction:
             if self.local.state is State.READING:
                 self._remember(statement)
             return
-        if kind in SAVEPOINTS and not block.is_intact and self._note_savepoint(statement):
+        if kind is not Kind.WRITE or not self._only_counted(statement):
+            while not self._try_in_block(statement):
+                pass
+
+    def _try_in_block(self, statement: Statement) -> bool:
+        """Execute and remember a statement; return False if it has to begin anew."""
+        block, kind = self.block, statement.kind
+        if (
+            kind in SAVEPOINTS
+            and not block.is_intact
+            and self.note_savepoint(statement.kind, savepoint_name(statement.sql))
+        ):
             block.script.add(Step.of(statement, Answer(None)))  # That needs no lock.
-            return
-        reads = kind not in SAVEPOINTS and self.for_update in (None, Wanted.WAIT)
-        if kind is Kind.WRITE and self._only_counted(statement):
-            return
-        while True:
+            return True
+        if kind not in SAVEPOINTS or not block.is_intact:
+            reads = self.for_update in (None, Wanted.WAIT)
             self._prepare(
                 writes=kind in WRITES, needs_lock=self.for_update is Wanted.WAIT, reads=reads
             )
             block.locks_to_read &= not reads
-            try:
-                self.perform(statement)
-            except Interrupted:
-                self._yield_in_statement()
-                continue
-            except ReplicationError:
-                raise
-            except Exception as error:
-                self._remember(statement, error)
-                raise
-            self._remember(statement)
-            return
+        capture, hold = self.local.capture, self.lock.hold
+        locked = (
+            hold.locked_tables if hold and kind is Kind.WRITE and not statement.has_waited else ()
+        )
+        before = capture.length() if locked else 0
+        try:
+            self.perform(statement)
+        except Interrupted:
+            self._yield_in_statement()
+            return False
+        except ReplicationError:
+            raise
+        except Exception as error:
+            self._remember(statement, error)
+            raise
+        # A writer of a locked row waits before its code is told how many rows it has changed.
+        if locked and self._lock_rows(changed_rows(capture, before, locked), Wanted.WAIT) is None:
+            statement.has_waited = True
+            return False
+        self._remember(statement)
+        return True
 
     def _only_counted(self, statement: Statement) -> bool:
         """Count the rows of a large `QuerySet.delete()` instead of deleting them, so that only its condition travels."""
@@ -391,10 +412,7 @@ class Transaction:
         else:
             self.local.run(statement.run)
             if statement.kind in SAVEPOINTS:
-                self._note_savepoint(statement)
-
-    def _note_savepoint(self, statement: Statement) -> bool:
-        return self.note_savepoint(statement.kind, savepoint_name(statement.sql))
+                self.note_savepoint(statement.kind, savepoint_name(statement.sql))
 
     def note_savepoint(self, kind: Kind, name: str) -> bool:
         """Follow a statement about a savepoint; return False if there is none of that name."""

@@ -63,11 +63,10 @@ def _run(alias: str) -> None:
             idle_looks = 0
             try:
                 _look(hold, replication)
-            except ReferenceError:  # Its thread has ended in the middle of the transaction.
+            except Exception as error:
                 unwatch(hold)
-            except Exception:
-                logger.exception("A transaction could not be made to yield the write lock.")
-                unwatch(hold)
+                if not isinstance(error, ReferenceError):  # Else its thread has ended meanwhile.
+                    logger.exception("A transaction could not be made to yield the write lock.")
     _threads.pop(alias, None)
     if _holds(alias):  # It came while this thread was still listed.
         _start(alias)
@@ -84,6 +83,7 @@ def _look(hold: Hold, replication: Replication) -> None:
         hold.is_lost, is_wanted = not state.begun, state.wanted
     except OperationalError:
         is_wanted = True
+    hold.watched_s = held_s
     if hold.is_lost or (is_wanted and held_s >= hold.limit_s):
         replication.transaction.give_way(hold)
     elif is_wanted:

@@ -45,12 +45,22 @@ class Hold:
     since: float
     idle_s: float
     limit_s: float
+    locked_tables: frozenset[str]
+    """The tables in which others had locked rows when the lock was granted."""
     is_over: bool = False
     """Whether the transaction has to yield as soon as it can."""
     is_lost: bool = False
     """Whether the leader has taken the lock away already."""
     has_progressed: bool = False
     """Whether the transaction has finished a new statement since it got the lock."""
+    watched_s: float = 0.0
+    """How long after `since` the watchdog has last looked."""
+
+    def must_yield(self) -> bool:
+        """Whether it is over.  Under gevent the watchdog runs only when the holder sleeps, so that sleeps now and then."""
+        if time.monotonic() - self.since - self.watched_s > 10 * watchdog.LOOK_S:
+            time.sleep(0.001)
+        return self.is_over
 
 
 class WriteLock:
@@ -95,7 +105,9 @@ class WriteLock:
             raise
         _without_node.discard(alias)
         if state.begun:
-            self.hold = Hold(self.token, time.monotonic(), idle_s, mode.limit_s)
+            self.hold = Hold(
+                self.token, time.monotonic(), idle_s, mode.limit_s, frozenset(state.locked_tables)
+            )
             watchdog.watch(self.hold, self._replication)
             return True
         self.give_back()

@@ -60,9 +60,7 @@ from raftdjango.writeset.parts import (
 )
 from raftdjango.writeset.pinning import Pinning, unpinnable
 from raftdjango.writeset.repeatable import (
-    Repeatable,
     may_be_parameters,
-    repeatable,
     repeatable_change,
     rows_digest,
     storage_sql,
@@ -100,7 +98,6 @@ __all__ = [
     "Query",
     "RaiseLevel",
     "Reads",
-    "Repeatable",
     "Restore",
     "Row",
     "Stage",
@@ -123,7 +120,6 @@ __all__ = [
     "member_id",
     "member_name",
     "pack_row",
-    "repeatable",
     "repeatable_change",
     "row_digest",
     "rows_digest",

@@ -183,7 +183,7 @@ class Query:
     """A query that a serializable transaction made before it wrote to any of the query's tables."""
 
     sql: str
-    """`repeatable`, with positional parameters."""
+    """It passes `is_repeatable()`, with positional parameters."""
     parameters: Row
     columns: int
     """How many it gives."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftdjango.writeset import entry_pb2 as pb
 from raftdjango.writeset.errors import MalformedCommand
 from raftdjango.writeset.parts import Query, Reads
-from raftdjango.writeset.repeatable import repeatable
+from raftdjango.writeset.repeatable import is_repeatable
 from raftdjango.writeset.rows import (
     COLUMNS_MAX,
     DIGEST_BYTES,
@@ -41,7 +41,7 @@ def decode(message: pb.Reads) -> Reads:
 
 
 def _decode_query(message: pb.Query) -> Query:
-    if repeatable(message.sql) is None:
+    if not is_repeatable(message.sql):
         # A node that did not know the query could come to another verdict than its peers.
         raise MalformedCommand(
             "A query of a serializable transaction is none that this version of raftdjango repeats. "

@@ -1,11 +1,10 @@
-"""Finds queries that give the same result on every node if their table has the same rows.
+"""Finds SQL that gives the same result on every node if its table has the same rows.
 
-The applier of every node executes the queries of a serializable transaction again, and their results decide
-the verdict.  So a result must not depend on the plan, build or version of SQLite: on the rows that a LIMIT
-leaves, on which of two equal values DISTINCT keeps, on the order in which floats are added, on functions of
-the user, on where an error ends the query.  Nor may the applier be held up: a query reads one table, once at most, since a join or subquery
-can take far longer on other rows.  Only SQL on a short list passes.  For any other query the applier checks
-that its tables are unchanged, which can cause an unnecessary conflict, but never a wrong verdict.
+The applier of every node evaluates the condition of a large update or delete, and the queries in entries of
+earlier releases.  So a result must not depend on the plan, build or version of SQLite: on which of two equal
+values DISTINCT keeps, on the order in which floats are added, on functions of the user, on where an error ends
+the query.  Nor may the applier be held up: a query reads one table, once at most, since a join or subquery can
+take far longer on other rows.  Only SQL on a short list passes.
 
 The list is part of the log's format.  A node that does not know a query of a log entry stops, so a
 release that lets more through, or less, needs a new format version.
@@ -85,24 +84,6 @@ _AFTER_TABLE = ("WHERE", "ORDER", "LIMIT")
 
 
 @dataclass(frozen=True, slots=True)
-class Repeatable:
-    """A query that can be repeated, and what its result must be for that."""
-
-    limit: int | None
-    """It gave fewer rows than this; else which rows it gave is a matter of the plan."""
-    order_is_hidden: bool = False
-    """It is ordered by something that its rows do not hold: the same rows may come in another order."""
-
-    def is_whole(self, row_count: int) -> bool:
-        """Whether a result of so many rows depends on the tables alone."""
-        return self.limit is None or row_count < self.limit
-
-    def shows_order(self, row_count: int) -> bool:
-        """Whether the same rows, of that number, would have come in the same order, up to ties."""
-        return row_count < 2 or not self.order_is_hidden
-
-
-@dataclass(frozen=True, slots=True)
 class _Token:
     kind: str
     text: str
@@ -132,16 +113,12 @@ def may_be_parameters(parameters: Row) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def repeatable(sql: str) -> Repeatable | None:
-    """What has to be known of a query to repeat it; None: it must not be."""
+def is_repeatable(sql: str) -> bool:
+    """Whether every node may execute the query again."""
     tokens = _tokens(sql) if len(sql) <= SQL_LENGTH_MAX else None
-    if not tokens or tokens[0].text != "SELECT" or tokens[0].kind != "word":
-        return None
-    reader = _Reader(tokens)
-    if not reader.accepts(_after_count(tokens)):
-        return None
-    limit = None if _gives_a_constant(tokens) else reader.limit
-    return Repeatable(limit, _order_is_hidden(tokens))
+    if not tokens or not _is_word(tokens[0], "SELECT"):
+        return False
+    return _Reader(tokens).accepts(_after_count(tokens))
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,40 +256,6 @@ def _after_count(tokens: list[_Token]) -> int:
     return 1
 
 
-def _gives_a_constant(tokens: list[_Token]) -> bool:
-    """`SELECT 1 [AS a] FROM`: its rows are all alike, so that a LIMIT leaves no choice."""
-    following = [*tokens[1:5], _END, _END, _END]
-    if following[0].kind != "number" and not _is_mark(following[0], "?"):
-        return False
-    if _is_word(following[1], "AS"):
-        return _is_word(following[3], "FROM")
-    return _is_word(following[1], "FROM")
-
-
-def _order_is_hidden(tokens: list[_Token]) -> bool:
-    """Whether a term of its ORDER BY is neither a column that it selects nor the place of one.
-
-    A name that is also an alias means what is selected under that alias, so that it is selected
-    whatever it means.
-    """
-    words = [token.text if token.kind == "word" else "" for token in tokens]
-    if "ORDER" not in words:
-        return False
-    ordered, end = words.index("ORDER"), words.index("LIMIT") if "LIMIT" in words else len(words)
-    shown: set[tuple[_Token, ...]] = set()
-    for item in _split(tokens[1 : words.index("FROM")]):
-        named = len(item) > 2 and _is_word(item[-2], "AS")
-        shown |= {tuple(item[:-2]), tuple(item[-1:])} if named else {tuple(item)}
-    has_all = any(_is_mark(item[-1], "*") for item in shown)
-    for term in _split(tokens[ordered + 2 : end]):
-        while term and _is_word(term[-1], "ASC", "DESC", "NULLS", "FIRST", "LAST"):
-            term.pop()
-        is_place = len(term) == 1 and term[0].kind == "number"
-        if not (is_place or (_is_column(term) and (has_all or tuple(term) in shown))):
-            return True
-    return False
-
-
 def _split(tokens: list[_Token]) -> list[list[_Token]]:
     """At the commas outside of parentheses."""
     parts: list[list[_Token]] = [[]]
@@ -324,13 +267,6 @@ def _split(tokens: list[_Token]) -> list[list[_Token]]:
         else:
             parts[-1].append(token)
     return parts
-
-
-def _is_column(term: list[_Token]) -> bool:
-    names, dots = term[::2], term[1::2]
-    return all(each.kind in {"name", "word"} for each in names) and all(
-        _is_mark(each, ".") for each in dots
-    )
 
 
 class _Reader:
@@ -345,7 +281,6 @@ class _Reader:
         self._depth = 0
         """Of parentheses that are open."""
         self._tables = 0
-        self.limit: int | None = None
         self._rules: dict[tuple[str, str], Callable[[int], bool]] = {
             ("mark", "("): self._open,
             ("mark", ")"): self._close,
@@ -410,11 +345,8 @@ class _Reader:
         return following.kind in {"name", "word"} or _is_mark(following, "*")
 
     def _limit(self, place: int) -> bool:
-        number = self._at(place + 1)
-        if number.kind != "number" or self._depth:
-            return False
-        self.limit = int(number.text)
-        return self._at(place + 2) is _END
+        is_last = self._at(place + 2) is _END
+        return self._at(place + 1).kind == "number" and not self._depth and is_last
 
 
 @lru_cache(maxsize=1024)
@@ -424,7 +356,7 @@ def storage_sql(sql: str, columns: int) -> str:
     Columns of a UNION have the declared types of its first part, which here has none.
     """
     nothing = ", ".join(["NULL"] * columns)
-    return f"SELECT {nothing} WHERE 0 UNION ALL SELECT * FROM ({sql})"  # noqa: S608 - `repeatable`
+    return f"SELECT {nothing} WHERE 0 UNION ALL SELECT * FROM ({sql})"  # noqa: S608 - `is_repeatable`
 
 
 def rows_digest(rows: Iterable[Row]) -> bytes:

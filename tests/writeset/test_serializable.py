@@ -7,39 +7,31 @@ import sqlite3
 
 import pytest
 
-from raftdjango.writeset import (
-    Repeatable,
-    may_be_parameters,
-    repeatable,
-    rows_digest,
-    storage_sql,
-)
+from raftdjango.writeset import may_be_parameters, rows_digest, storage_sql
+from raftdjango.writeset.repeatable import is_repeatable
 
 DJANGO = [
-    ('SELECT "t"."id", "t"."x" FROM "t" WHERE "t"."id" = 3 LIMIT 21', 21),
-    ('SELECT 1 AS "a" FROM "t" WHERE "t"."x" = 2 LIMIT 1', None),
-    ('SELECT 1 FROM "t" LIMIT 1', None),
-    ('SELECT COUNT(*) AS "__count" FROM "t" WHERE "t"."x" > 1', None),
-    ('SELECT COUNT("t"."x") AS "n" FROM "t"', None),
-    (
-        'SELECT "t"."id", "t"."x" FROM "t" WHERE ("t"."x" IN (1, 2) AND NOT ("t"."x" IS NULL))'
-        ' ORDER BY "t"."x" ASC',
-        None,
-    ),
-    ('SELECT CASE WHEN "t"."x" = 1 THEN \'one\' ELSE NULL END AS "c" FROM "t"', None),
-    ('SELECT COALESCE("y"."x", 0) AS "c" FROM "main"."t" AS "y"', None),
-    ("select * from t where x between 1 and 3", None),
-    ("SELECT t.*, t.x FROM t WHERE x IS NOT NULL ORDER BY t.id DESC", None),
-    ("SELECT y.x FROM t y WHERE y.x <> 1 LIMIT 7", 7),
+    'SELECT "t"."id", "t"."x" FROM "t" WHERE "t"."id" = 3 LIMIT 21',
+    'SELECT 1 AS "a" FROM "t" WHERE "t"."x" = 2 LIMIT 1',
+    'SELECT 1 FROM "t" LIMIT 1',
+    'SELECT COUNT(*) AS "__count" FROM "t" WHERE "t"."x" > 1',
+    'SELECT COUNT("t"."x") AS "n" FROM "t"',
+    'SELECT "t"."id", "t"."x" FROM "t" WHERE ("t"."x" IN (1, 2) AND NOT ("t"."x" IS NULL))'
+    ' ORDER BY "t"."x" ASC',
+    'SELECT CASE WHEN "t"."x" = 1 THEN \'one\' ELSE NULL END AS "c" FROM "t"',
+    'SELECT COALESCE("y"."x", 0) AS "c" FROM "main"."t" AS "y"',
+    "select * from t where x between 1 and 3",
+    "SELECT t.*, t.x FROM t WHERE x IS NOT NULL ORDER BY t.id DESC",
+    "SELECT y.x FROM t y WHERE y.x <> 1 LIMIT 7",
 ]
 
 
-@pytest.mark.parametrize(("sql", "limit"), DJANGO)
-def test_what_is_repeated(sql, limit):
-    assert repeatable(sql) == Repeatable(limit)
+@pytest.mark.parametrize("sql", DJANGO)
+def test_what_is_repeated(sql):
+    assert is_repeatable(sql)
 
 
-@pytest.mark.parametrize("sql", [sql for sql, _ in DJANGO])
+@pytest.mark.parametrize("sql", DJANGO)
 def test_what_is_repeated_does_not_depend_on_how_rows_are_stored(sql):
     found = set()
     for seed in range(8):
@@ -154,57 +146,7 @@ def test_what_is_repeated_does_not_depend_on_how_rows_are_stored(sql):
     ],
 )
 def test_what_is_not(sql):
-    assert repeatable(sql) is None
-
-
-def test_a_constant_may_be_a_parameter():
-    assert repeatable('SELECT ? AS "a" FROM "t" LIMIT 1') == Repeatable(None)
-    assert repeatable('SELECT ?, "b" FROM "t" LIMIT 1') == Repeatable(1)
-
-
-def test_a_result_that_reached_its_limit_may_be_another_one():
-    found = repeatable("SELECT a FROM t LIMIT 2")
-    assert found is not None
-    assert [found.is_whole(rows) for rows in (0, 1, 2)] == [True, True, False]
-
-
-@pytest.mark.parametrize(
-    ("selected", "ordered", "hidden"),
-    [
-        ("a", "", False),
-        ("a", "ORDER BY a", False),
-        ("a", "ORDER BY A DESC NULLS LAST LIMIT 5", False),
-        ('"t"."a", "t"."b"', 'ORDER BY "t"."b" ASC, "t"."a" DESC', False),
-        ("a AS x", "ORDER BY x", False),
-        ("a AS b, b AS a", "ORDER BY b, a", False),
-        ("COALESCE(b, c), d", "ORDER BY d", False),
-        ("COALESCE(b, c)", "ORDER BY 1 DESC", False),
-        ("*", "ORDER BY b", False),
-        ("t.*, t.a", "ORDER BY t.b", False),
-        ("a", "ORDER BY b", True),
-        ("a", "ORDER BY a, b", True),
-        ('"t"."a"', 'ORDER BY "t"."b" LIMIT 3', True),
-        ("a AS x", "ORDER BY b", True),
-        ("COALESCE(b, c)", "ORDER BY b", True),
-        ("COALESCE(b, c)", "ORDER BY c", True),
-        ("a", "ORDER BY (a)", True),
-        ("a", "ORDER BY a IS NULL", True),
-        ("*", "ORDER BY a = 1", True),
-        ("*", "ORDER BY COALESCE(a, 1)", True),
-        ("a", "ORDER BY ?", True),
-        # Another one, for all the text says.
-        ('"a"', "ORDER BY t.a", True),
-    ],
-)
-def test_rows_say_in_which_order_they_come_if_they_hold_what_they_are_ordered_by(
-    selected, ordered, hidden
-):
-    query = repeatable(f"SELECT {selected} FROM t {ordered}")
-    assert query is not None
-    assert query.order_is_hidden is hidden
-    assert query.shows_order(2) is not hidden
-    assert query.shows_order(0)
-    assert query.shows_order(1)
+    assert not is_repeatable(sql)
 
 
 @pytest.mark.parametrize("text", ["1.5", " 2.", "1e3", "-.5", "12345678901234567890"])

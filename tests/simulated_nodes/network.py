@@ -13,7 +13,8 @@ from raftdjango.api.views import JOIN_S
 from raftdjango.node.forming.decisions import PeerRefused
 from raftdjango.node.peers.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.peers.calls import UNREACHABLE, CallRefused, Reply
-from raftdjango.node.peers.peer_pb2 import Batch, Join
+from raftdjango.node.peers.links import REPEATED_TURNS
+from raftdjango.node.peers.peer_pb2 import Batch, Join, Turn
 from raftdjango.node.versions import versions
 from raftdjango.node.writes.proposals import Refusal
 from tests.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
@@ -85,11 +86,12 @@ class SimulatedLink:
         if items and self._runs:
             Request(self, items).leave()
 
-    def arrival_s(self, network: Network) -> float:
-        """One connection keeps its order; a node has several."""
+    def arrival_s(self, network: Network, items) -> float:
+        """One connection keeps its order; a node has several.  Without faults, locks begin and end on one of them."""
         loop = the_loop()
         due_s = loop.now_s + network.delay_s()
-        if loop.rng.random() > OTHER_CONNECTION:
+        has_locks = any(type(item) is Turn and item.kind not in REPEATED_TURNS for item in items)
+        if loop.rng.random() > OTHER_CONNECTION or (has_locks and not network.lossy):
             due_s = self._arrival_s = max(due_s, self._arrival_s)
         return due_s
 
@@ -136,7 +138,7 @@ class Request:
         elif self._network.loses(self._sender.name, link.peer.node_id):
             self._sender.after(self._network.delay_s(), link.cut_off)
         else:
-            due_s = link.arrival_s(self._network)
+            due_s = link.arrival_s(self._network, self._items)
             loop.in_the_world(due_s - loop.now_s, self._arrive)
 
     def _arrive(self) -> None:

@@ -17,6 +17,7 @@ from types import ModuleType, SimpleNamespace
 
 import raftdjango.node
 from raftcore.storage.wal import WriteAheadLog
+from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
 from raftdjango.node import group, opening
 from raftdjango.node.copies import lines, taking
@@ -116,6 +117,9 @@ def installed(rng: random.Random):
                 put(module, name, stand_in)
         if module.__dict__.get("SimpleQueue") is queue.SimpleQueue:
             put(module, "SimpleQueue", clockwork.SimpleQueue)
+    # Otherwise a run would depend on the seeds that its process has run before.
+    put(proposal_ids, "_pid", -1)
+    put(proposal_ids, "_counter", 0)
     put(group, "Channel", LocalChannel)
     put(client_socket, "Stream", LocalStream)
     put(transport, "Link", SimulatedLink)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from django.db import IntegrityError, connection, transaction
+from django.test.utils import isolate_apps
 
 from raftdjango.exceptions import TransactionConflict
 from tests.backend.blind_models import OnlyKey, Place, Visit
@@ -34,6 +35,17 @@ def insert(name, sql=ONE):
 
 def bulk(name):
     return Place.objects.bulk_create([Place(name=name), Place(name=f"{name} too")])[0].pk
+
+
+def by_proxy(name):
+    with isolate_apps("tests.backend"):
+
+        class Venue(Place):
+            class Meta:
+                app_label = "backend"
+                proxy = True
+
+    return Venue.objects.bulk_create([Venue(name=name), Venue(name=f"{name} too")])[0].pk
 
 
 def stored():
@@ -103,7 +115,7 @@ def test_at_level_1_a_single_row_is_executed(monkeypatch, proposed):
 
 @committed
 @pytest.mark.parametrize("theirs", [create, insert, bulk])
-@pytest.mark.parametrize("mine", [create, bulk])
+@pytest.mark.parametrize("mine", [create, bulk, by_proxy])
 def test_a_transaction_that_yields_keeps_its_keys(mine, theirs):
     with transaction.atomic():
         told = {"mine": mine("mine")}

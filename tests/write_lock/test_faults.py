@@ -228,3 +228,15 @@ def test_a_holder_that_keeps_its_own_applier_waiting_is_wanted(n2, world):
     assert not n2.locks.keep(b"t").wanted
     world.pass_time(APPLIER_WAIT_S + REPEAT_S)
     assert n2.locks.keep(b"t").wanted
+
+
+def test_a_waiter_stays_patient_while_a_large_entry_travels(n2, world, monkeypatch):
+    world.log.append(b"large")
+    n2.applies = False
+    monkeypatch.setattr(Node, "commit_index", property(lambda node: node.applied_index))
+    assert not n2.take(b"t", patience_ms=1000)
+    world.pass_time(5)
+    assert b"t" not in n2.told
+    n2.applies = True
+    world.pass_time(2 * REPEAT_S)
+    assert n2.has(b"t")

@@ -17,7 +17,7 @@ from tests.workloads.history import Operation
 from tests.workloads.kinds.base import Client, Findings, Workload
 from tests.workloads.models import Numbers, Place
 
-WINDOW_S, PER_WINDOW = 2.0, 4
+WINDOW_S, PER_WINDOW = 5.0, 4
 """Lists are left before they get long."""
 
 

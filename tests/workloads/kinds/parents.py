@@ -13,6 +13,8 @@ from tests.workloads.kinds.base import NUMBERS, Client, Declined, Findings, Work
 from tests.workloads.models import Child, Parent
 
 WINDOW_S = 0.4
+PER_WINDOW_MIN = 6
+"""A client does so much in a window, however long it waits for the write lock."""
 
 
 class Parents(Workload):
@@ -21,12 +23,13 @@ class Parents(Workload):
 
     def choose(self, client: Client) -> tuple[str, Any]:
         """Each client makes one parent in each window, and all may add to it or delete it."""
-        window = client.window(WINDOW_S)
-        if client.memory.get("window") != window:
-            client.memory["window"] = window
-            return "parent", window * NUMBERS + client.number
-        parent = window * NUMBERS + client.rng.choice(self._numbers(client))
-        kind = client.rng.choices(["child", "child in a block", "delete", "look"], [4, 3, 1, 1])[0]
+        memory = client.memory
+        memory["left"] = memory.get("left", 0) - 1
+        if memory["left"] < 0 and memory.get("window") != (now := client.window(WINDOW_S)):
+            memory.update(window=now, left=PER_WINDOW_MIN)
+            return "parent", now * NUMBERS + client.number
+        parent = memory["window"] * NUMBERS + client.rng.choice(self._numbers(client))
+        kind = client.rng.choices(["child", "child in a block", "delete", "look"], [4, 3, 2, 1])[0]
         if kind in {"delete", "look"}:
             return kind, parent
         return kind, [parent, client.unique()]

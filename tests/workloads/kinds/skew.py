@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from django.db import transaction
-from django.db.models import QuerySet
+from django.db.models import Max, QuerySet
 
 from raftdjango.transaction import transaction_mode
 from tests.workloads.history import Operation
@@ -38,10 +38,15 @@ class Skew(Workload):
         )
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """Every client waits for the next shift, so that all decide at the same time."""
+        """All clients wait for the same moment, and go for the first shift that nobody has left."""
         window = client.window(SHIFT_S) + 1
         time.sleep(max(client.started + window * SHIFT_S - time.monotonic(), 0))
-        return "leave", [self.first_shift + window, client.number % 2]
+        last = self._left().aggregate(last=Max("shift", default=self.first_shift))["last"]
+        return "leave", [last + 1, client.number % 2]
+
+    def _left(self) -> QuerySet[Doctor]:
+        shifts = (self.first_shift, self.first_shift + FAR - 1)
+        return Doctor.objects.filter(on_call=False, shift__range=shifts)
 
     def perform(self, client: Client, action: str, argument: Any) -> Any:
         shift, place = argument
@@ -61,9 +66,7 @@ class Skew(Workload):
         return [key for key in keys if self.rows().get(pk=key).on_call]
 
     def final(self) -> Any:
-        shifts = range(self.first_shift, self.first_shift + FAR)
-        left = Doctor.objects.filter(on_call=False, shift__gte=shifts.start, shift__lt=shifts.stop)
-        return list(left.values_list("shift", "pk"))
+        return list(self._left().values_list("shift", "pk"))
 
     def judge(self, operations: Sequence[Operation], final: Any) -> Findings:
         left: dict[int, list[int]] = defaultdict(list)
@@ -86,7 +89,8 @@ class Skew(Workload):
         for shift in empty:
             who = [o for o in operations if o.argument[0] == shift and not o.failed]
             violations.append("\n".join([f"no doctor is left on shift {shift}:", *map(str, who)]))
-        return Findings(violations, [] if left else ["a doctor who left"])
+        stayed = any(o.error.startswith(("Declined", "TransactionConflict")) for o in operations)
+        return Findings(violations, [] if left and stayed else ["one who left, and one who stayed"])
 
 
 class LockedSkew(Skew):

@@ -12,8 +12,6 @@ from tests.workloads.history import Operation, Outcome
 from tests.workloads.kinds.base import Client, Findings, Workload
 from tests.workloads.models import Claim
 
-WINDOW_S, PER_WINDOW = 0.25, 2
-
 
 class UniqueNames(Workload):
     name = "unique"
@@ -22,7 +20,8 @@ class UniqueNames(Workload):
     )
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        name = f"{client.window(WINDOW_S)}.{client.rng.randrange(PER_WINDOW)}"
+        """Clients meet on the next two names, however long they wait for the write lock."""
+        name = str(Claim.objects.count() + client.rng.randrange(2))
         owner = f"{client.name}/{client.unique()}"
         return client.rng.choice(["create", "create in a block", "get or create"]), [name, owner]
 

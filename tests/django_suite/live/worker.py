@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass
+from typing import Any
 
 from django.core.management import call_command
 from django.db import IntegrityError, connections, transaction
@@ -100,14 +101,8 @@ class CountingClient(SocketClient):
     kind = "setup"
     _lock_of_all = threading.Lock()
 
-    def propose(
-        self,
-        proposal_id: bytes,
-        command: bytes,
-        *,
-        timeout_s: float,
-    ) -> Outcome:
-        outcome = super().propose(proposal_id, command, timeout_s=timeout_s)
+    def propose(self, proposal_id: bytes, command: bytes, **how: Any) -> Outcome:
+        outcome = super().propose(proposal_id, command, **how)
         verdict = outcome.verdict
         applied = verdict.kind is VerdictKind.APPLIED
         with self._lock_of_all:

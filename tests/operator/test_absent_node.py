@@ -15,13 +15,14 @@ import pytest
 from raftdjango.client import absence, channel_pb2
 from raftdjango.client import socket as client_socket
 from raftdjango.client.absence import GRACE_S, RESTART_S
-from raftdjango.client.channel_pb2 import Command, TakeTurn, WriteSet, encode_command
+from raftdjango.client.channel_pb2 import TakeTurn
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.stream import ConnectionLost
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.conf import Settings
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.data_dir import DataDirLock
+from raftdjango.writeset import Command, WriteSet, encode_command
 
 TIMEOUT_S = 10 * GRACE_S
 

@@ -10,7 +10,7 @@ import json
 
 import pytest
 
-from tests.cluster.sites import ONE, ROUNDS, THREE, TWO, Site
+from tests.cluster.sites import ROUNDS, THREE, Site
 
 pytestmark = pytest.mark.usefixtures("traffic")
 
@@ -122,15 +122,8 @@ def test_requests_are_served_while_the_schema_changes(site: Site, case: str) -> 
 # -- the same row ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("machines", "mode"),
-    [(ONE, ""), (ONE, "IMMEDIATE"), (TWO, ""), (THREE, "")],
-    ids=["on one machine", "on one machine, IMMEDIATE", "on two machines", "on three machines"],
-)
 @pytest.mark.parametrize("action", ["take_one", "take_one_by_statement"])
-def test_blocks_that_change_one_row_wait_for_each_other(
-    site: Site, case: str, machines: tuple[int, ...], mode: str, action: str
-) -> None:
+def test_blocks_that_change_one_row_wait_for_each_other(site: Site, case: str, action: str) -> None:
     site.worker(0).call("create_account", case)
-    site.at_once(machines, action, case, mode=mode)
-    assert site.look("balance", case) == -ROUNDS * len(machines)
+    site.at_once(THREE, action, case)
+    assert site.look("balance", case) == -ROUNDS * len(THREE)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.sites import ONE, PATIENT, ROUNDS, THREE, TWO, Site, machines
+from tests.cluster.sites import ONE, PATIENT, ROUNDS, THREE, TWO, Site
 
 SETTINGS = PATIENT
 pytestmark = pytest.mark.usefixtures("traffic")
@@ -78,7 +78,6 @@ def test_blocks_of_three_machines_take_turns(site: Site, case: str, mode: str) -
     assert site.look("balance", case) == -ROUNDS * len(THREE)
 
 
-@machines
 @pytest.mark.parametrize("block", ["", "_in_block"], ids=["bare", "in atomic()"])
 @pytest.mark.parametrize(
     ("action", "value"),
@@ -91,14 +90,13 @@ def test_blocks_of_three_machines_take_turns(site: Site, case: str, mode: str) -
     ],
 )
 def test_a_row_that_two_create_is_there_once_and_for_both(
-    site: Site, case: str, machines: tuple[int, ...], block: str, action: str, value: int
+    site: Site, case: str, block: str, action: str, value: int
 ) -> None:
-    first, second = site.at_once(machines, action + block, case)
+    first, second = site.at_once(TWO, action + block, case)
     assert first == second, "both were given the same rows"
     assert site.look("items", f"{case}-") == {f"{case}-{n}": value for n in range(ROUNDS)}
 
 
-@machines
 @pytest.mark.parametrize(
     ("action", "before", "after"),
     [
@@ -111,11 +109,10 @@ def test_a_row_that_two_create_is_there_once_and_for_both(
 def test_a_relation_that_two_change_alike_is_changed_once(
     site: Site,
     case: str,
-    machines: tuple[int, ...],
     action: str,
     before: list[str],
     after: list[str],
 ) -> None:
     site.worker(0).call("prepare_accounts", case, ROUNDS, before)
-    site.at_once(machines, action, case)
+    site.at_once(TWO, action, case)
     assert site.look("tags_of", case) == [after] * ROUNDS

@@ -97,8 +97,8 @@ def test_keys_far_above_and_the_last_one(shared: Cluster, six: list[Worker]) -> 
     assert len(set(keys)) == len(keys)
     assert six[5].call("create_with_key", LARGEST, "the last one") == LARGEST
     shared.assert_equal()
-    for script in ("given", "four_tables"):
-        with pytest.raises(WorkerError, match="database or disk is full") as caught:
+    for script, said in (("given", "has no keys left"), ("four_tables", "disk is full")):
+        with pytest.raises(WorkerError, match=said) as caught:
             six[4].call(script, "behind the last one", *([1] if script == "given" else []))
         assert caught.value.kind == "OperationalError"
     six[1].call("delete_items")

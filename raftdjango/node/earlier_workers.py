@@ -71,7 +71,15 @@ class Leases:
         self._cluster_time_ms = cluster_time_ms
         self._leases: dict[str, _Lease] = {}
 
-    def lease(self, asked: LeaseKeys, *, timeout_ms: int, deadline: float, given: Given) -> None:
+    def lease(
+        self,
+        asked: LeaseKeys,
+        *,
+        timeout_ms: int,
+        deadline: float,
+        given: Given,
+        in_turn: bool = False,
+    ) -> None:
         """Give keys that follow each other, from a lease made after the worker's last change of the schema."""
         name, count = asked.table, asked.count
         if not name or not 0 < count <= KEYS_MAX:
@@ -82,6 +90,10 @@ class Leases:
         if lease.index > asked.after and len(keys) >= count:
             lease.keys = keys[count:]
             given(keys[:count])
+            return
+        if in_turn:
+            # The applier waits for the turn's end.  The worker counts on by itself, and its commit checks that.
+            given(Refusal(Reason.UNAVAILABLE, f"No keys of {name!r} are leased during a turn."))
             return
         size = count if asked.exact else count + SPARE_KEYS
 

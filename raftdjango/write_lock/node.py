@@ -131,6 +131,11 @@ class Locks:
         """Whether a worker of this machine has the write lock."""
         return any(each.lock is not None for each in self._transactions.values())
 
+    @property
+    def has_earlier_turn(self) -> bool:
+        """Whether the worker of this machine that has it is of an earlier release."""
+        return any(each.lock and not each.lock.holder for each in self._transactions.values())
+
     # -- what workers ask ----------------------------------------------------------------------
 
     def take(self, take: TakeTurn, *, deadline: float, told: Told) -> None:

@@ -171,10 +171,10 @@ class Log:
         self.next_key += decode_command(command).body.count
         settled(self.end or Applied(self.index, proposal_id, verdict, 0))
 
-    def lease(self, count, table="t", **options):
+    def lease(self, count, table="t", *, in_turn=False, **options):
         got = []
         asked = LeaseKeys(table=table, count=count, **options)
-        self._leases.lease(asked, timeout_ms=1000, deadline=0, given=got.append)
+        self._leases.lease(asked, timeout_ms=1000, deadline=0, given=got.append, in_turn=in_turn)
         return got.pop()
 
 
@@ -182,6 +182,14 @@ def test_keys_are_given_once_and_in_order_from_few_leases():
     log = Log()
     given = [key for number in range(SPARE_KEYS) for key in log.lease(1 + number % 3)]
     assert (given, log.index) == (sorted(set(given)), 2)
+
+
+def test_a_worker_in_its_turn_gets_spare_keys_but_no_new_lease():
+    log = Log()
+    log.lease(1)
+    assert log.lease(1, in_turn=True) == range(2, 3)
+    assert isinstance(log.lease(2 * SPARE_KEYS, in_turn=True), Refusal)
+    assert log.index == 1
 
 
 def test_migrations_leave_no_gaps():

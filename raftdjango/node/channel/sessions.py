@@ -221,9 +221,13 @@ class WorkerSession:
             answer.keys.range.count = len(end)
             self._send(answer)
 
-        request = taken.request
-        self._group.leases.lease(
-            request.lease_keys, timeout_ms=request.timeout_ms, deadline=deadline, given=given
+        request, group = taken.request, self._group
+        group.leases.lease(
+            request.lease_keys,
+            timeout_ms=request.timeout_ms,
+            deadline=deadline,
+            given=given,
+            in_turn=group.locks.has_earlier_turn,
         )
 
     def _take_turn(self, taken: Taken, deadline: float) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import django
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test.utils import isolate_apps
@@ -222,3 +223,16 @@ def test_a_row_that_is_created_in_the_midst_of_another(monkeypatch):
             connection.replication.transaction.give_way()
     assert Place.objects.count() == 2
     assert sorted(OnlyKey.objects.values_list("pk", flat=True)) == inner
+
+
+@committed
+@pytest.mark.parametrize("way", [create, bulk])
+def test_a_field_keeps_its_own_placeholder_beside_the_key(monkeypatch, way):
+    field = Place._meta.get_field("name")
+    if django.VERSION >= (6, 1):
+        name, hook = "get_placeholder_sql", lambda value, *_: ("upper(%s)", [value])
+    else:
+        name, hook = "get_placeholder", lambda *_: "upper(%s)"
+    monkeypatch.setattr(field, name, hook, raising=False)
+    key = way("mine")
+    assert stored()["MINE"] == key

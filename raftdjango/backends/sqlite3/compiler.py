@@ -7,8 +7,9 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import TYPE_CHECKING, Any
 
 from django.db.backends.utils import strip_quotes
@@ -35,6 +36,8 @@ __all__ = [
 ]
 
 ORDINARY_KEYS = frozenset({AutoField, BigAutoField, SmallAutoField})
+_PLAIN = frozenset({type(None), bool, int, float, str, bytes, Decimal})
+_PLACEHOLDER_HOOKS = ("get_placeholder", "get_placeholder_sql")  # Django 6.1 has renamed it.
 _NOW = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
 """Django's SQL for `Now()`."""
 _OPAQUE = (Func, Subquery, Query)
@@ -93,15 +96,13 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
 
     def _told_keys(self, rows: Sequence[Sequence[Any]]) -> ToldKeys:
         field, returned = self._key_field, list(self.returning_fields or ())
-        rows = [
-            row for row in rows if isinstance(row, tuple | list)
-        ]  # A row factory may make anything.
+        # A row factory may make anything.
+        rows = [row for row in rows if isinstance(row, tuple | list)]
         keys = [row[place] for place, each in enumerate(returned) if each is field for row in rows]
         if type(field) not in ORDINARY_KEYS:
             keys = [field.get_db_prep_value(key, self.connection) for key in keys]
-        by_place = (
-            zip(self.key_places, keys, strict=True) if len(keys) == len(self.key_places) else ()
-        )
+        places = self.key_places
+        by_place = zip(places, keys, strict=True) if len(keys) == len(places) else ()
         return ToldKeys(self._made[-1][0], strip_quotes(self.query.get_meta().db_table), by_place)
 
     def _field_without_key(self) -> Any:
@@ -120,8 +121,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
     def pre_save_val(self, field: Any, obj: Any) -> Any:
         """As Django's, but a default with `Now()` is written out: Django 6 would leave it to the table."""
         value = super().pre_save_val(field, obj)
-        default = field.db_default
-        if type(value) is DatabaseDefault and hasattr(default, "flatten"):
+        if type(value) is DatabaseDefault and hasattr(default := field.db_default, "flatten"):
             return default if Now in map(type, default.flatten()) else value
         return value
 
@@ -130,9 +130,12 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         if self._key_field is None:
             return super().assemble_as_sql(fields, value_rows)
         assert fields[-1] is self._key_field
-        placeholders, rows = super().assemble_as_sql(
-            fields, [[*row[:-1], None] for row in value_rows]
-        )
+        rows: Any = [[*row[:-1], None] for row in value_rows]
+        placeholders: Any = [("%s",) * len(fields)] * len(rows)
+        # Django's method takes a sixth of `bulk_create()`'s time, so plain values go past it.
+        has_hooks = any(hasattr(field, name) for field in fields for name in _PLACEHOLDER_HOOKS)
+        if has_hooks or not _PLAIN.issuperset(map(type, chain.from_iterable(rows))):
+            placeholders, rows = super().assemble_as_sql(fields, rows)
         self.key_places = [end - 1 for end in accumulate(map(len, rows))]
         return placeholders, rows
 

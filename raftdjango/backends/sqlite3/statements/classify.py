@@ -29,9 +29,8 @@ class Kind(Enum):
     REFUSED = "refused"
     """ATTACH, DETACH, VACUUM."""
 
-    __hash__ = (
-        object.__hash__
-    )  # That of `Enum` is written in Python, and each statement needs it often.
+    # That of `Enum` is written in Python, and each statement needs it often.
+    __hash__ = object.__hash__
 
 
 SAVEPOINTS = frozenset({Kind.SAVEPOINT, Kind.RELEASE, Kind.ROLLBACK_TO})

@@ -65,10 +65,8 @@ def is_large(rows: int, size: int) -> bool:
 def fits(replication: Replication, block: Block, journal: Journal) -> bool:
     """Whether the transaction is large, has read nothing, and only inserts."""
     rows = len(journal.entries)
-    if (
-        rows < PIECES_MIN or block.was_in_pieces or replication.fence
-    ):  # A migration's lock may run out.
-        return False
+    if rows < PIECES_MIN or block.was_in_pieces or replication.fence:
+        return False  # A migration's lock may run out between the pieces.
     statements = [block.alone] if block.alone else block.script.steps
     inserts = [each for each in statements if each.kind not in {Kind.SAVEPOINT, Kind.RELEASE}]
     size = 0
@@ -94,9 +92,8 @@ def commit(replication: Replication, block: Block, journal: Journal) -> Transact
     """Send the pieces, then the write-set; return the conflict if the transaction has to be replayed."""
     block.was_in_pieces = True
     inserts = [each for each in operations(journal) if isinstance(each, Insert)]
-    encode(
-        replication, WriteSet(0, tuple(inserts)), proposal_ids.next()
-    )  # The limit is that of all rows.
+    # The limit is that of all rows.
+    encode(replication, WriteSet(0, tuple(inserts)), proposal_ids.next())
     pieces, rest = _split(inserts)
     try:
         stage(replication.client, pieces)

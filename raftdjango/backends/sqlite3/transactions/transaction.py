@@ -459,9 +459,8 @@ class Transaction:
                     beaten = self._propose(block)
                 except LockedOut:
                     self._reserve_keys()
-                    self._wait_for_lock(
-                        optional=False
-                    )  # The leader grants it once the rows are free.
+                    # The leader grants it once the rows are free.
+                    self._wait_for_lock(optional=False)
                     continue
                 attempts += 1
                 block.met_outage = True

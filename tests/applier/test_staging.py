@@ -101,10 +101,9 @@ def test_later_keys_lie_behind_the_rows():
     assert node.apply(keyless).rows == ((10,),)
 
 
-def test_the_leader_holds_them_back_behind_locks_in_their_table():
+def test_new_rows_do_not_wait_for_locked_ones():
     insert = Replica(SCHEMA).command(InsertStaged(T, 0, 3))
-    assert written(insert, {"t": [()]}) is None
-    assert written(insert, {"other": [()]}) == []
+    assert written(insert, {"t": [()]}) == []
 
 
 def test_the_event_loop_applies_none_of_it():

@@ -11,6 +11,7 @@ from contextlib import closing
 import pytest
 
 from raftdjango.client import LockedOut
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node import group, handing_over
 from raftdjango.write_lock import leader as keeper
 from raftdjango.writeset import Command, encode_command
@@ -141,8 +142,11 @@ def test_a_node_that_stops_lets_its_holder_commit(site):
     stopped.result()
 
 
-def test_a_worker_of_an_earlier_release_gets_keys_during_its_turn(site):
+def test_a_worker_of_an_earlier_release_never_waits_for_keys_during_its_turn(site):
     worker = site.client(site.second)
+    lease_keys(worker, 1)
     assert lock(worker, b"turn", patience_ms=0, holder="").begun
+    with pytest.raises(ClusterUnavailable, match="during a turn"):
+        lease_keys(worker, 100_000)
     site.write(worker, b"turn", lease_keys(worker, 1).start)
     assert site.locks()["timed_out"] == 0

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 SHARED_FILE = "right-of-way.v1"
 SPARE_KEYS = 1024
 """Keys that a lease has beyond those that were asked for."""
+UNDER_LOCK_MS = 1000
+"""A worker that keeps the applier waiting asks for keys with this timeout at most, and can do without them."""
 KEYS_MAX, TABLES_MAX = 1024 * 1024, 4096
 
 Given = Callable[["range | Refusal"], None]
@@ -91,7 +93,7 @@ class Leases:
             lease.keys = keys[count:]
             given(keys[:count])
             return
-        if in_turn:
+        if in_turn and timeout_ms <= UNDER_LOCK_MS:
             # The applier waits for the turn's end.  The worker counts on by itself, and its commit checks that.
             given(Refusal(Reason.UNAVAILABLE, f"No keys of {name!r} are leased during a turn."))
             return

@@ -131,10 +131,9 @@ class Locks:
         """Whether a worker of this machine has the write lock."""
         return any(each.lock is not None for each in self._transactions.values())
 
-    @property
-    def has_earlier_turn(self) -> bool:
-        """Whether the worker of this machine that has it is of an earlier release."""
-        return any(each.lock and not each.lock.holder for each in self._transactions.values())
+    def is_held_by(self, tokens: Iterable[bytes]) -> bool:
+        """Whether one of these transactions has the write lock."""
+        return any(each and each.lock for each in map(self._transactions.get, tokens))
 
     # -- what workers ask ----------------------------------------------------------------------
 

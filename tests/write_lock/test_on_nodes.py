@@ -147,6 +147,8 @@ def test_a_worker_of_an_earlier_release_never_waits_for_keys_during_its_turn(sit
     lease_keys(worker, 1)
     assert lock(worker, b"turn", patience_ms=0, holder="").begun
     with pytest.raises(ClusterUnavailable, match="during a turn"):
-        lease_keys(worker, 100_000)
+        lease_keys(worker, 100_000, timeout_s=0.9)
+    assert lease_keys(site.client(site.second), 100_000)
+    assert lease_keys(worker, 100_000)  # It waits so long only if it leaves the applier alone.
     site.write(worker, b"turn", lease_keys(worker, 1).start)
     assert site.locks()["timed_out"] == 0

@@ -227,7 +227,7 @@ class WorkerSession:
             timeout_ms=request.timeout_ms,
             deadline=deadline,
             given=given,
-            in_turn=group.locks.has_earlier_turn,
+            in_turn=group.locks.is_held_by(self._locking),
         )
 
     def _take_turn(self, taken: Taken, deadline: float) -> None:

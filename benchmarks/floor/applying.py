@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from benchmarks.floor.node import Node, frame, main
 from raftdjango.applier import Applier, LogEntry, open_database
 from raftdjango.client.channel_pb2 import Answer, Request
-from raftdjango.writeset import LEVEL, VerdictKind, encode_verdict
+from raftdjango.writeset import LEVEL, encode_verdict
 
 if TYPE_CHECKING:
     import socket
@@ -23,10 +23,12 @@ class ApplyingNode(Node):
         self._applier.prepare()
         self._queue: list[socket.socket] = []
         """The holder of the write lock, and those that wait for it."""
+        self._holder_has_proposed = False
 
     def take(self, writer: socket.socket, data: bytes) -> bytes | None:
         request = Request.FromString(data)
         if request.HasField("propose"):
+            self._holder_has_proposed |= self._queue[:1] == [writer]
             return request.propose.command
         answer = Answer(cluster_time_ms=1, level=LEVEL)
         if request.HasField("hello"):
@@ -50,12 +52,13 @@ class ApplyingNode(Node):
     def apply(self, entries: list[bytes]) -> None:
         numbered = enumerate(entries, self._applier.state.applied_index + 1)
         self._applied = self._applier.apply_batch([LogEntry(n, 1, 1, each) for n, each in numbered])
-        self._grant_next()  # In no workload do other writes come between transactions.
+        if self._holder_has_proposed:
+            self._holder_has_proposed = False
+            self._grant_next()
 
     def answer(self, position: int) -> bytes:
         applied, answer = self._applied[position], Answer()
         assert applied.verdict is not None
-        assert applied.verdict.kind is VerdictKind.APPLIED
         answer.outcome.verdict = encode_verdict(applied.verdict)
         answer.outcome.log_index = applied.index
         return frame(answer.SerializeToString())

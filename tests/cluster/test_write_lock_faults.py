@@ -1,4 +1,4 @@
-"""The write lock holds nobody up when its holder, a machine, the leader or the majority is lost."""
+"""Other writers go on when the holder of the write lock, a machine, the leader or the majority is lost."""
 
 from __future__ import annotations
 

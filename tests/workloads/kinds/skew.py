@@ -38,7 +38,7 @@ class Skew(Workload):
         )
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """All clients wait for the same moment, and go for the first shift that nobody has left."""
+        """All clients wait for the same moment, and go for the first shift that no client has left."""
         window = client.window(SHIFT_S) + 1
         time.sleep(max(client.started + window * SHIFT_S - time.monotonic(), 0))
         last = self._left().aggregate(last=Max("shift", default=self.first_shift))["last"]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from benchmarks.systems import ROOT
 from raftdjango.client import proposal_ids
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindInsert,
     Command,
     Pins,

@@ -16,13 +16,13 @@ from django.urls import path
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango import status as cluster_status
-from raftdjango import steering
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.exceptions import ReplicationError
-from raftdjango.files.backup import back_up, check_source
-from raftdjango.files.verify import begin_resync, begin_verify
 from raftdjango.models import Cluster, Member, State
+from raftdjango.ops import members as steering
+from raftdjango.ops import status as cluster_status
+from raftdjango.ops.backup import back_up, check_source
+from raftdjango.ops.verify import begin_resync, begin_verify
 
 if TYPE_CHECKING:
     from django.http import HttpRequest, HttpResponse

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from django.apps import AppConfig, apps
 from django.db import Error
 
-from raftdjango.node.registry import waits_for_itself
+from raftdjango.client.in_raftnode import waits_for_itself
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,7 +33,7 @@ class RaftDjangoConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks, and what requests need."""
         import raftdjango.checks
-        import raftdjango.requests  # noqa: F401
+        import raftdjango.request_hooks  # noqa: F401
 
 
 def _without_database(name: str, ready: Callable[[], None]) -> Callable[[], None]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, OperationalError
 
-from raftdjango.naming import model_label
+from raftdjango.row_names import model_label
 
 if TYPE_CHECKING:
     from collections.abc import Callable

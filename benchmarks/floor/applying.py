@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from benchmarks.floor.node import Node, frame, main
 from raftdjango.applier import Applier, LogEntry, open_database
-from raftdjango.client.channel_pb2 import Answer, Request
-from raftdjango.writeset import LEVEL, encode_verdict
+from raftdjango.entries import LEVEL, encode_verdict
+from raftdjango.wire.worker_pb2 import Answer, Request
 
 if TYPE_CHECKING:
     import socket

@@ -12,7 +12,7 @@ from django.utils.functional import SimpleLazyObject
 
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.models import State
-from raftdjango.status import Unreachable, ask
+from raftdjango.ops.status import Unreachable, ask
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

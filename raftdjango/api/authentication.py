@@ -9,15 +9,15 @@ from rest_framework.authentication import BaseAuthentication, BasicAuthenticatio
 
 from raftdjango.api.errors import unknown_group
 from raftdjango.node.http.served import REQUEST_KEY
-from raftdjango.node.peers.signing import SCHEME, SignatureRefused
+from raftdjango.node.transport.signing import SCHEME, SignatureRefused
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
     from rest_framework.request import Request
 
     from raftdjango.node.http.served import ServedGroup
-    from raftdjango.node.peers.signing import Envelope
-    from raftdjango.node.peers.transport import Transport
+    from raftdjango.node.transport.signing import Envelope
+    from raftdjango.node.transport.transport import Transport
 
 SIGNED = f"{SCHEME} "
 

@@ -28,14 +28,14 @@ from raftdjango.api.errors import Refusal, error_body, error_response
 from raftdjango.api.negotiation import OneFormat
 from raftdjango.api.permissions import IsStaffOrPeer
 from raftdjango.api.renderers import BatchRenderer, FactsRenderer, TextRenderer
-from raftdjango.node.forming.decisions import PeerRefused
+from raftdjango.node.bootstrap.decisions import PeerRefused
 from raftdjango.node.http.served import REQUEST_KEY, Switching
-from raftdjango.node.peers.calls import CONTENT_TYPE, PROTOCOL
-from raftdjango.node.peers.peer_pb2 import Batch, Join
-from raftdjango.node.peers.signing import RESPONSE_HEADER, SCHEME, StaleBoot
+from raftdjango.node.proposals.pending import Reason
+from raftdjango.node.proposals.pending import Refusal as NotTaken
+from raftdjango.node.transport.calls import CONTENT_TYPE, PROTOCOL
+from raftdjango.node.transport.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.node.versions import versions
-from raftdjango.node.writes.proposals import Reason
-from raftdjango.node.writes.proposals import Refusal as NotTaken
+from raftdjango.wire.peer_pb2 import Batch, Join
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,8 +47,8 @@ if TYPE_CHECKING:
 
     from raftdjango.applier import Applied
     from raftdjango.node.http.served import ServedGroup, Server
-    from raftdjango.node.peers.signing import Envelope
-    from raftdjango.node.peers.transport import Transport
+    from raftdjango.node.transport.signing import Envelope
+    from raftdjango.node.transport.transport import Transport
 
 
 JOIN_S = 8.0

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.faults import Rejected
 from raftdjango.applier.references import MESSAGE
-from raftdjango.writeset import Verdict, VerdictKind
+from raftdjango.entries import Verdict, VerdictKind
 
 if TYPE_CHECKING:
     from raftdjango.applier.operations import Operations
     from raftdjango.applier.plans import Link, Plan
-    from raftdjango.writeset import Row, Value
+    from raftdjango.entries import Row, Value
 
 DEPTH_MAX = 250
 """Levels of keys that change because of other keys."""

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import staging
 from raftdjango.applier.faults import Rejected
 from raftdjango.applier.keys import lease
-from raftdjango.applier.tables import LEVEL_ROW, LOCK, MEMBER, STATE
-from raftdjango.writeset import (
+from raftdjango.entries import (
     MEMBERS_LEVEL,
     Barrier,
     BindIncarnation,
@@ -26,12 +25,13 @@ from raftdjango.writeset import (
     VerdictKind,
     member_name,
 )
+from raftdjango.system_tables.schema import LEVEL_ROW, LOCK, MEMBER, STATE
 
 if TYPE_CHECKING:
     import sqlite3
 
     from raftdjango.applier.schema import Schema
-    from raftdjango.writeset import Body
+    from raftdjango.entries import Body
 
 MIGRATION_LOCK = "migration"
 FENCE = "fence"

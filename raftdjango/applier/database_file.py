@@ -13,11 +13,11 @@ import os
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import EnvironmentFault
-from raftdjango.applier.tables import STATE
+from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.system_tables.schema import STATE
 
 if TYPE_CHECKING:
-    from raftdjango.applier.tables import AppliedState
+    from raftdjango.system_tables.schema import AppliedState
 
 WHAT_NEXT = (
     "Nothing was written to it since. Restart the raftnode: it goes on from what the file holds now, or "

@@ -13,14 +13,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import commands, reads, staging, tables
-from raftdjango.applier.changes import Changes
+from raftdjango.applier import commands, reads, staging
 from raftdjango.applier.database import start_checkpoint
 from raftdjango.applier.database_file import DatabaseFile
 from raftdjango.applier.entries import Applied
 from raftdjango.applier.faults import (
     SQL_ERRORS,
-    EnvironmentFault,
     OutOfOrder,
     Rejected,
     VerificationFailed,
@@ -37,9 +35,8 @@ from raftdjango.applier.references import deferred_actions
 from raftdjango.applier.restoring import FileMissing, completed, copy_into, settle_keys
 from raftdjango.applier.schema import Schema
 from raftdjango.applier.statements import run_statement
-from raftdjango.applier.tables import AppliedState
 from raftdjango.applier.time_zones import TimeZones
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BindIncarnation,
     ChangeMember,
     Compare,
@@ -53,9 +50,13 @@ from raftdjango.writeset import (
     WriteSet,
     decode_command,
 )
-from raftdjango.writeset.digests import expected_digest
-from raftdjango.writeset.pinning import Pinning
-from raftdjango.writeset.virtual_tables import rebuild_indexes
+from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.sql.digests import expected_digest
+from raftdjango.sql.pinning import Pinning
+from raftdjango.sql.virtual_tables import rebuild_indexes
+from raftdjango.system_tables import schema as tables
+from raftdjango.system_tables.changes import Changes
+from raftdjango.system_tables.schema import AppliedState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -64,7 +65,7 @@ if TYPE_CHECKING:
 
     from raftdjango.applier.entries import LogEntry
     from raftdjango.applier.groups import Group
-    from raftdjango.writeset import Body, Command
+    from raftdjango.entries import Body, Command
 
 PATIENCE_S = 5.0
 WAL_PAGES = 1000

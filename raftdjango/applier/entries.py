@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.writeset.immutable import immutable
+from raftdjango.entries.immutable import immutable
 
 if TYPE_CHECKING:
-    from raftdjango.writeset import Verdict
+    from raftdjango.entries import Verdict
 
 
 @immutable

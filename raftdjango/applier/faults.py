@@ -9,9 +9,10 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING
 
+from raftdjango.entries.errors import EnvironmentFault
+
 if TYPE_CHECKING:
-    from raftdjango.applier.entries import Applied
-    from raftdjango.writeset import Verdict
+    from raftdjango.entries import Verdict
 
 SQL_ERRORS = (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError)
 """What executing a statement may raise."""
@@ -34,15 +35,6 @@ _NO_CODE_SAME_EVERYWHERE = (
     OverflowError,
     UnicodeError,
 )
-
-
-class EnvironmentFault(Exception):
-    """This node cannot apply an entry for a reason of its own.  It must stop, never skip."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__(message)
-        self.applied: list[Applied] = []
-        """What the same call had applied and committed before."""
 
 
 class Locked(EnvironmentFault):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import EnvironmentFault, Rejected
+from raftdjango.applier.faults import Rejected
 from raftdjango.applier.outcomes import PRUNE_EVERY
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindUpdate,
     ChangeWhere,
@@ -24,6 +24,7 @@ from raftdjango.writeset import (
     WriteSet,
     decode_command,
 )
+from raftdjango.entries.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from raftdjango.applier.entries import LogEntry
     from raftdjango.applier.operations import Operations
     from raftdjango.applier.plans import Plan
-    from raftdjango.writeset import Command, Operation
+    from raftdjango.entries import Command, Operation
 
     Group = list[tuple[LogEntry, Command | None]]
 

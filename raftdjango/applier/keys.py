@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.faults import Rejected
-from raftdjango.applier.tables import KEY, quote
-from raftdjango.writeset import KeyLease, Verdict, VerdictKind
-from raftdjango.writeset.chosen_keys import NO_KEYS_LEFT
-from raftdjango.writeset.rows import INTEGER_MAX
+from raftdjango.entries import KeyLease, Verdict, VerdictKind
+from raftdjango.entries.chosen_keys import NO_KEYS_LEFT
+from raftdjango.entries.rows import INTEGER_MAX
+from raftdjango.system_tables.schema import KEY, quote
 
 if TYPE_CHECKING:
     import sqlite3

@@ -15,7 +15,7 @@ from raftdjango.applier.keys import check_unused, choose, highest_key, lease_use
 from raftdjango.applier.plans import InsertPlan, Plan
 from raftdjango.applier.references import MESSAGE, References, sort_key
 from raftdjango.applier.schema import ACTIONS, Schema
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -32,13 +32,13 @@ from raftdjango.writeset import (
     VerdictKind,
     row_digest,
 )
-from raftdjango.writeset.chosen_keys import keys_chosen_by
-from raftdjango.writeset.rows import INTEGER_MAX
+from raftdjango.entries.chosen_keys import keys_chosen_by
+from raftdjango.entries.rows import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.writeset import Row, Value, WriteSet
+    from raftdjango.entries import Row, Value, WriteSet
 
 CHANGED = "changed"
 GONE = "gone"

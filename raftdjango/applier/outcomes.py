@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.tables import OUTCOME, OUTCOME_GRACE_MS
-from raftdjango.writeset import Command, Verdict, WriteSet, decode_verdict, encode_verdict
-from raftdjango.writeset.rows import INTEGER_MAX
+from raftdjango.entries import Command, Verdict, WriteSet, decode_verdict, encode_verdict
+from raftdjango.entries.rows import INTEGER_MAX
+from raftdjango.system_tables.schema import OUTCOME, OUTCOME_GRACE_MS
 
 if TYPE_CHECKING:
     import sqlite3

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from raftdjango.applier.faults import Rejected
-from raftdjango.applier.tables import PREFIX, quote
-from raftdjango.writeset import Row, Table, Value, Verdict, VerdictKind
+from raftdjango.entries import Row, Table, Value, Verdict, VerdictKind
+from raftdjango.system_tables.schema import PREFIX, quote
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftdjango.applier.schema import ForeignKey, Schema
-    from raftdjango.writeset import BlindInsert
+    from raftdjango.entries import BlindInsert
 
 
 K = TypeVar("K")

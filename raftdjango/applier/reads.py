@@ -6,14 +6,15 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.faults import SQL_ERRORS, Rejected, is_same_everywhere
-from raftdjango.writeset import Verdict, VerdictKind, rows_digest, storage_sql
+from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.sql.determinism import rows_digest, storage_sql
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable
 
-    from raftdjango.applier.changes import Changes
-    from raftdjango.writeset import Query, Reads
+    from raftdjango.entries import Query, Reads
+    from raftdjango.system_tables.changes import Changes
 
 READ = "read"
 """Message of the conflict: part of stored verdicts, a word for programs."""

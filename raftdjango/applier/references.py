@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier.faults import Rejected
-from raftdjango.writeset import Verdict, VerdictKind
+from raftdjango.entries import Verdict, VerdictKind
 
 if TYPE_CHECKING:
     import sqlite3
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from raftdjango.applier.plans import Link, Plan
     from raftdjango.applier.schema import ForeignKey, Schema
-    from raftdjango.writeset import Row
+    from raftdjango.entries import Row
 
 
 @contextmanager

@@ -16,10 +16,11 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import open_database
-from raftdjango.applier.faults import EnvironmentFault, Locked
+from raftdjango.applier.faults import Locked
 from raftdjango.applier.keys import after_statements, lease_used
-from raftdjango.applier.tables import TABLES, own_tables
-from raftdjango.writeset import user_tables
+from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.sql.digests import user_tables
+from raftdjango.system_tables.schema import TABLES, own_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -10,11 +10,11 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.changes import folded
-from raftdjango.applier.tables import quote
-from raftdjango.writeset import Table
-from raftdjango.writeset.parts import EXACT_LEVEL
-from raftdjango.writeset.pinning import has_word
+from raftdjango.entries import Table
+from raftdjango.entries.commands import EXACT_LEVEL
+from raftdjango.sql.pinning import has_word
+from raftdjango.system_tables.changes import folded
+from raftdjango.system_tables.schema import quote
 
 if TYPE_CHECKING:
     import sqlite3

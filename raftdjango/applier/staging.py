@@ -9,14 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.faults import Rejected
-from raftdjango.applier.tables import STAGED, has_table
-from raftdjango.writeset import Verdict, VerdictKind
-from raftdjango.writeset.parts import STAGED_COLUMNS_MAX
+from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.entries.commands import STAGED_COLUMNS_MAX
+from raftdjango.system_tables.schema import STAGED, has_table
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.writeset import Stage, Unstage
+    from raftdjango.entries import Stage, Unstage
 
 KEPT_MS = 3_600_000
 """Older rows belong to a worker that has died."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.tables import PREFIX
-from raftdjango.writeset.pinning import FORBIDDEN_FUNCTIONS, Pinning
+from raftdjango.sql.pinning import FORBIDDEN_FUNCTIONS, Pinning
+from raftdjango.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
-    from raftdjango.writeset import Statement
+    from raftdjango.entries import Statement
 
 _DENIED = frozenset(
     {

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfoNotFoundError
 
 from django.db.backends.sqlite3._functions import register  # type: ignore[import-untyped]
 
-from raftdjango.applier.faults import EnvironmentFault
+from raftdjango.entries.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     import sqlite3

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindUpdate,
     Delete,
@@ -21,7 +21,7 @@ from raftdjango.writeset import (
 )
 
 if TYPE_CHECKING:
-    from raftdjango.writeset import Operation, Row, Verdict
+    from raftdjango.entries import Operation, Row, Verdict
 
 ENTRIES_MAX = 256
 BYTES_MAX = 16 * 1024

@@ -11,9 +11,9 @@ from django.core.management import call_command
 from django.utils import timezone
 
 from raftdjango.conf import database_path, group_of, replicated_aliases
-from raftdjango.files.backup import back_up as write_backup
-from raftdjango.files.restore import incoming
-from raftdjango.files.verify import verify as compare
+from raftdjango.ops.backup import back_up as write_backup
+from raftdjango.ops.restore import incoming
+from raftdjango.ops.verify import verify as compare
 
 logger = logging.getLogger("raftdjango.celery")
 

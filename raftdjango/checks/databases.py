@@ -14,8 +14,8 @@ from django.db import router
 from raftdjango import conf
 from raftdjango.checks.reading import database_file, error, warning
 from raftdjango.client.local_database import not_adopted
+from raftdjango.file_permissions import closed
 from raftdjango.models import TABLE_PREFIX
-from raftdjango.rights import closed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

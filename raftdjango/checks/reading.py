@@ -13,7 +13,7 @@ from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Error, Warning  # noqa: A004
 
 from raftdjango import conf
-from raftdjango.consistency.levels import FORMS, parse_level
+from raftdjango.client.consistency_levels import FORMS, parse_level
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

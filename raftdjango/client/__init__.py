@@ -15,14 +15,14 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE
-from raftdjango.writeset.immutable import immutable
+from raftdjango.entries.immutable import immutable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.client.channel_pb2 import TakeTurn, TurnState
     from raftdjango.client.uncertain import Uncertain
-    from raftdjango.writeset import Verdict
+    from raftdjango.entries import Verdict
+    from raftdjango.wire.worker_pb2 import LockRequest, LockState
 
 INTERRUPTED = (
     "A signal handler used the database connection while that waited for the raftnode, so this call was "
@@ -79,13 +79,13 @@ class NodeClient(Protocol):
     def refresh(self, *, timeout_s: float) -> int:
         """Wait until this node has applied all that was committed when asked; the index applied."""
 
-    def lock(self, take: TakeTurn, *, timeout_s: float) -> TurnState:
-        """Ask for rows or for the write lock, as `channel.proto` describes it.
+    def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
+        """Ask for rows or for the write lock, as `wire/worker.proto` describes it.
 
         Raises `ClusterUnavailable` where no raftnode answers within `timeout_s`, or where it takes no writes.
         """
 
-    def keep(self, token: bytes) -> TurnState:
+    def keep(self, token: bytes) -> LockState:
         """Show that the holder of the write lock is alive, and ask how the lock stands.  Any client may."""
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:

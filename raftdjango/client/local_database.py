@@ -10,13 +10,13 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import foreign_tables, read_state, stored_outcome
+from raftdjango.system_tables.schema import foreign_tables, read_state, stored_outcome
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.applier import AppliedState
-    from raftdjango.writeset import Verdict
+    from raftdjango.entries import Verdict
+    from raftdjango.system_tables.schema import AppliedState
 
 
 def connect_read_only(path: Path) -> sqlite3.Connection:

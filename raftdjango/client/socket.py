@@ -16,19 +16,21 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import OperationalError
 
-from raftdjango.applier import OUTCOME_GRACE_MS
-from raftdjango.client import INTERRUPTED, LockedOut, Outcome, channel_pb2, idle
-from raftdjango.client.absence import GRACE_S, Absence, never_answers, other_user
+from raftdjango.client import INTERRUPTED, LockedOut, Outcome
+from raftdjango.client import pool as idle
 from raftdjango.client.local_database import local_outcome, local_state
+from raftdjango.client.node_down import GRACE_S, Absence, never_answers, other_user
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.conf import database_path, get_settings, group_of
+from raftdjango.entries import VerdictKind, decode_command, decode_verdict
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     TransactionTooLarge,
 )
-from raftdjango.writeset import VerdictKind, decode_command, decode_verdict
+from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
+from raftdjango.wire import worker_pb2
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -45,7 +47,7 @@ UNLOCK_S = 0.001
 NOTHING_WRITTEN = "Nothing was written: "
 """Raftnodes begin with it, too."""
 
-Reason = channel_pb2.Refusal
+Reason = worker_pb2.Refusal
 
 
 class SocketClient:
@@ -115,7 +117,7 @@ class SocketClient:
                 f"The transaction is {len(command)} bytes long; TRANSACTION_BYTES_MAX is "
                 f"{self.transaction_bytes_max}. Split it, or raise the setting on every node."
             )
-        request = channel_pb2.Request()
+        request = worker_pb2.Request()
         propose = request.propose
         propose.proposal_id, propose.command = proposal_id, command
         propose.may_send_back = may_send_back
@@ -137,25 +139,25 @@ class SocketClient:
         return self._refresh(timeout_s)
 
     def _refresh(self, timeout_s: float, *, by_entry: bool = False) -> int:
-        request = channel_pb2.Request()
+        request = worker_pb2.Request()
         request.refresh.SetInParent()
         request.refresh.by_entry = by_entry
         return self._ask_read(request, timeout_s).refreshed.applied_index
 
-    def lock(self, take: channel_pb2.TakeTurn, *, timeout_s: float) -> channel_pb2.TurnState:
+    def lock(self, take: worker_pb2.LockRequest, *, timeout_s: float) -> worker_pb2.LockState:
         """See `NodeClient.lock`."""
         self._tokens.add(take.proposal_id)
-        return self._ask_read(channel_pb2.Request(take_turn=take), timeout_s).turn
+        return self._ask_read(worker_pb2.Request(take_turn=take), timeout_s).turn
 
-    def keep(self, token: bytes) -> channel_pb2.TurnState:
+    def keep(self, token: bytes) -> worker_pb2.LockState:
         """See `NodeClient.keep`."""
-        request = channel_pb2.Request()
+        request = worker_pb2.Request()
         request.keep_turn.proposal_id = token
         return self._ask_read(request, ANSWER_GRACE_S).turn
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """See `NodeClient.unlock`."""
-        request = channel_pb2.Request()
+        request = worker_pb2.Request()
         request.end_turn.proposal_id, request.end_turn.keep_rows = token, keep_rows
         if self._stream is not None:  # Else they have ended with the connection.
             with suppress(OperationalError):
@@ -165,7 +167,7 @@ class SocketClient:
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:
         """See `NodeClient.status`."""
-        request = channel_pb2.Request()
+        request = worker_pb2.Request()
         request.get_status.SetInParent()
         status: dict[str, Any] = json.loads(self._ask_read(request, timeout_s).status.json)
         return status
@@ -188,15 +190,13 @@ class SocketClient:
             self._stream, self.transaction_bytes_max, self._level = kept[:3]
             self._cluster_time_ms, self._cluster_time_at, self._time_may_lag = kept[3:]
 
-    def _ask_read(
-        self, request: channel_pb2.Request | None, timeout_s: float
-    ) -> channel_pb2.Answer:
+    def _ask_read(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
         try:
             return self._request(request, timeout_s)
         except Doubt as doubt:  # a question leaves no doubt: nothing was to be written
             raise ClusterUnavailable(f"The raftnode did not answer: {doubt}") from doubt
 
-    def _request(self, request: channel_pb2.Request | None, timeout_s: float) -> channel_pb2.Answer:
+    def _request(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
         """One at a time: other threads wait, but a signal handler would wait for its own thread."""
         with self._lock:
             self._was_interrupted = self._is_asking
@@ -212,9 +212,7 @@ class SocketClient:
                 raise OperationalError(INTERRUPTED)
             return answer
 
-    def _ask_until(
-        self, request: channel_pb2.Request | None, timeout_s: float
-    ) -> channel_pb2.Answer:
+    def _ask_until(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
         """Ask until there is an answer or the time is up, over new connections if need be.
 
         None asks for no more than a connection.  Raises `Doubt` when a raftnode may have taken the
@@ -229,7 +227,7 @@ class SocketClient:
             try:
                 stream = self._connected(deadline)
                 if request is None:
-                    return channel_pb2.Answer()
+                    return worker_pb2.Answer()
                 request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
                 sent = True
                 # The node answers a request that may do without the lock at once, whether it waits or not.
@@ -273,7 +271,7 @@ class SocketClient:
             why = self._no_raftnode if missing else f"{self._no_raftnode} ({lost})"
             raise ConnectionLost(never_answers(self._path, self._database) or why) from lost
         state = local_state(self._database)
-        request = channel_pb2.Request()
+        request = worker_pb2.Request()
         request.hello.version = CHANNEL_VERSION
         request.hello.group = self._group
         request.hello.database = str(self._database)
@@ -285,8 +283,8 @@ class SocketClient:
         return stream
 
     def _ask(
-        self, stream: Stream, request: channel_pb2.Request, deadline: float
-    ) -> channel_pb2.Answer:
+        self, stream: Stream, request: worker_pb2.Request, deadline: float
+    ) -> worker_pb2.Answer:
         answer = stream.ask(request, deadline)
         if time_ms := answer.cluster_time_ms:
             self._cluster_time_ms, self._time_may_lag = time_ms, answer.time_may_lag
@@ -294,7 +292,7 @@ class SocketClient:
             self._level = max(1, answer.level)
         return answer
 
-    def _refused(self, refusal: channel_pb2.Refusal, *, doubtful: bool) -> str:
+    def _refused(self, refusal: worker_pb2.Refusal, *, doubtful: bool) -> str:
         """Raise what a refusal means; one that says "not now" is returned as the reason to wait.
 
         `doubtful`: a raftnode that went away may have taken the request before.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.client import channel_pb2
+from raftdjango.wire import worker_pb2
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -68,7 +68,7 @@ class Stream:
         """Close this process' end."""
         self._socket.close()
 
-    def ask(self, request: channel_pb2.Request, deadline: float) -> channel_pb2.Answer:
+    def ask(self, request: worker_pb2.Request, deadline: float) -> worker_pb2.Answer:
         """Send one request and wait for its answer."""
         self._sequence += 1
         request.sequence = self._sequence
@@ -89,13 +89,13 @@ class Stream:
             if answer.sequence in (self._sequence, 0):
                 return answer
 
-    def _parting_answer(self, error: OSError) -> channel_pb2.Answer:
+    def _parting_answer(self, error: OSError) -> worker_pb2.Answer:
         try:
             return self._receive(time.monotonic() + 1.0)
         except ConnectionLost:
             raise ConnectionLost(str(error)) from error
 
-    def _receive(self, deadline: float) -> channel_pb2.Answer:
+    def _receive(self, deadline: float) -> worker_pb2.Answer:
         buffer = self._buffer
         if not buffer:
             data = self._read(RECEIVE_BYTES, deadline)
@@ -142,8 +142,8 @@ def _raise_unless_sockets(error: TimeoutError) -> None:
         raise error
 
 
-def _answer(frame: bytes) -> channel_pb2.Answer:
+def _answer(frame: bytes) -> worker_pb2.Answer:
     try:
-        return channel_pb2.Answer.FromString(frame)
+        return worker_pb2.Answer.FromString(frame)
     except DecodeError as error:
         raise ConnectionLost("an answer that cannot be read") from error

@@ -3,7 +3,7 @@
 Reads are local unless something here says otherwise.  See docs/ref/consistency.md.
 """
 
-from raftdjango.consistency.levels import Level
+from raftdjango.client.consistency_levels import Level
 from raftdjango.consistency.querysets import ConsistentManager, ConsistentQuerySet
 from raftdjango.consistency.scopes import (
     Consistency,

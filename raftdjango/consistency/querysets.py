@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import models
 
-from raftdjango.consistency.levels import (
+from raftdjango.client.consistency_levels import (
     Level,
     at_least_level,
     bounded_level,

@@ -17,15 +17,15 @@ from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from raftdjango.conf import ENGINE, get_settings, replicated_aliases
-from raftdjango.consistency.levels import (
+from raftdjango.client.consistency_levels import (
     Level,
     at_least_level,
     bounded_level,
     linearizable_level,
     parse_level,
 )
-from raftdjango.consistency.recording import last_noted
+from raftdjango.client.own_writes import last_noted
+from raftdjango.conf import ENGINE, get_settings, replicated_aliases
 
 if TYPE_CHECKING:
     from typing import Self

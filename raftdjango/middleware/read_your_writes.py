@@ -17,9 +17,9 @@ from django.core import signing
 from django.db import connections
 from django.http import HttpResponse
 
+from raftdjango.client.consistency_levels import at_least_level
+from raftdjango.client.own_writes import recording
 from raftdjango.conf import group_of, replicated_aliases
-from raftdjango.consistency.levels import at_least_level
-from raftdjango.consistency.recording import recording
 from raftdjango.exceptions import ReplicationError
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from django.db import connections
 from django.http import HttpResponse
 from django.http.request import UnreadablePostError
 
+from raftdjango.client.own_writes import Record, recording
 from raftdjango.conf import replicated_aliases
-from raftdjango.consistency.recording import Record, recording
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.marks import choice_of
 from raftdjango.middleware.undo import Undo

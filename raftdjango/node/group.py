@@ -19,21 +19,12 @@ from raftcore.messages import AppendEntries, Message
 from raftcore.storage.wal import SEGMENT_BYTES
 from raftcore.types import Role
 from raftdjango.applier.restoring import FileMissing
-from raftdjango.node.channel.server import Channel
-from raftdjango.node.channel.sessions import WorkerSession
-from raftdjango.node.consensus.applier_runner import ApplierRunner
-from raftdjango.node.consensus.compaction import Compaction
-from raftdjango.node.consensus.leader_facts import LeaderFacts, tell_members
-from raftdjango.node.consensus.log_writer import LogWriter
-from raftdjango.node.consensus.loop import Consensus, monotonic_ms
-from raftdjango.node.consensus.reads import BarrierReads, IndexReads
-from raftdjango.node.copies.comparing import Comparing
-from raftdjango.node.copies.giving import Copies
+from raftdjango.entries import LEVEL, member_name
+from raftdjango.node.bootstrap.driver import Formation
 from raftdjango.node.data_dir import with_cluster, write_identity
-from raftdjango.node.database import sync_database
-from raftdjango.node.earlier_workers import Leases
-from raftdjango.node.forming.driver import Formation
-from raftdjango.node.handing_over import ask_to_lead, hand_over, until
+from raftdjango.node.free_space import is_full, shortage
+from raftdjango.node.leadership_transfer import ask_to_lead, hand_over, until
+from raftdjango.node.legacy_workers import Leases
 from raftdjango.node.levels import Levels
 from raftdjango.node.limits import (
     APPLY_QUEUE_BYTES_MAX,
@@ -41,15 +32,24 @@ from raftdjango.node.limits import (
     LOG_QUEUE_BYTES_MAX,
 )
 from raftdjango.node.membership import Membership
-from raftdjango.node.peers.peer_pb2 import ForwardAnswer, MemberFacts, Turn
-from raftdjango.node.peers.port import Forward
-from raftdjango.node.room import is_full, shortage
+from raftdjango.node.proposals.forwarded import Forwards
+from raftdjango.node.proposals.leader import Intake, NotAppended, Placement
+from raftdjango.node.proposals.pending import SWEEP_S, Proposals, Reason, Refusal
+from raftdjango.node.raft.applier_runner import ApplierRunner
+from raftdjango.node.raft.compaction import Compaction
+from raftdjango.node.raft.leader_facts import LeaderFacts, tell_members
+from raftdjango.node.raft.log_writer import LogWriter
+from raftdjango.node.raft.loop import Consensus, monotonic_ms
+from raftdjango.node.raft.reads import BarrierReads, IndexReads
+from raftdjango.node.snapshots.send import Copies
+from raftdjango.node.startup_checks import sync_database
 from raftdjango.node.status import group_status, lock_holder, not_ready_reason
-from raftdjango.node.writes.forwards import Forwards
-from raftdjango.node.writes.intake import Intake, NotAppended, Placement
-from raftdjango.node.writes.proposals import SWEEP_S, Proposals, Reason, Refusal
+from raftdjango.node.transport.port import Forward
+from raftdjango.node.verify.compare import Comparing
+from raftdjango.node.worker_socket.server import Channel
+from raftdjango.node.worker_socket.sessions import WorkerSession
+from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts
 from raftdjango.write_lock.node import Locks
-from raftdjango.writeset import LEVEL, member_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -57,10 +57,10 @@ if TYPE_CHECKING:
 
     from raftcore.effects import SendSnapshot
     from raftcore.types import SnapshotMeta
-    from raftdjango.node.consensus.applier_runner import AppliedBatch
-    from raftdjango.node.forming.decisions import Forming
-    from raftdjango.node.opening import OpenedGroup
-    from raftdjango.node.peers.port import PeerItem, PeerTransport, Receiver
+    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.raft.applier_runner import AppliedBatch
+    from raftdjango.node.startup import OpenedGroup
+    from raftdjango.node.transport.port import PeerItem, PeerTransport, Receiver
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -366,7 +366,7 @@ class Group:
         self.forwards.send_back(proposal_id)
         self.proposals.on_locked(proposal_id)
 
-    def send_turn(self, to: str, item: Turn) -> None:
+    def send_turn(self, to: str, item: LockMessage) -> None:
         """Send a message about locks to a peer."""
         self.transport.send(to, item)
 
@@ -385,7 +385,7 @@ class Group:
                 self.group_commit.add(forward, len(item.command), at_once=is_holders)
             elif isinstance(item, ForwardAnswer):
                 self._on_forward_answer(item)
-            elif isinstance(item, Turn):
+            elif isinstance(item, LockMessage):
                 self.consensus.hurry(sender)
                 self.locks.on_turn(sender, item)
             elif isinstance(item, MemberFacts):

@@ -10,12 +10,12 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from raftdjango.writeset import LEVEL, RaiseLevel
+from raftdjango.entries import LEVEL, RaiseLevel
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdjango.node.writes.proposals import Proposals
+    from raftdjango.node.proposals.pending import Proposals
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -14,11 +14,7 @@ from typing import TYPE_CHECKING
 from raftcore.changes import AddLearner, Demote, Promote, Remove
 from raftcore.errors import ChangeRefused, NotLeader
 from raftcore.quorum import majority
-from raftdjango.node.consensus.loop import monotonic_ms
-from raftdjango.node.peers.peer_pb2 import MemberFacts
-from raftdjango.node.versions import differences
-from raftdjango.node.writes.proposals import Reason, Refusal
-from raftdjango.writeset import (
+from raftdjango.entries import (
     LEVEL,
     MEMBERS_LEVEL,
     ChangeMember,
@@ -26,16 +22,20 @@ from raftdjango.writeset import (
     member_id,
     member_name,
 )
+from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.versions import differences
+from raftdjango.wire.peer_pb2 import MemberFacts
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftcore import Status
     from raftcore.changes import Change
-    from raftdjango.node.database import MemberRow
     from raftdjango.node.group import Group
-    from raftdjango.node.peers.peer_pb2 import Join
-    from raftdjango.node.writes.proposals import Settled
+    from raftdjango.node.proposals.pending import Settled
+    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.wire.peer_pb2 import Join
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -14,18 +14,18 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, cast
 
 from raftdjango.applier import Locked, open_database
-from raftdjango.node.copies.taking import Taking
+from raftdjango.client.in_raftnode import set_running
 from raftdjango.node.data_dir import DataDirLock
-from raftdjango.node.database import read_members
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
+from raftdjango.node.free_space import is_full, takes_more
 from raftdjango.node.group import Group
-from raftdjango.node.handing_over import spread
 from raftdjango.node.http.server import HttpServer
-from raftdjango.node.opening import check_before_writing, open_group
-from raftdjango.node.peers.peer_pb2 import Join
-from raftdjango.node.peers.transport import Transport
-from raftdjango.node.registry import set_running
-from raftdjango.node.room import is_full, takes_more
+from raftdjango.node.leadership_transfer import spread
+from raftdjango.node.snapshots.receive import Taking
+from raftdjango.node.startup import check_before_writing, open_group
+from raftdjango.node.startup_checks import read_members
+from raftdjango.node.transport.transport import Transport
+from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
     from raftdjango.node.http.served import ServedNode
-    from raftdjango.node.opening import OpenedGroup
-    from raftdjango.node.peers.port import PeerTransport, Receiver
+    from raftdjango.node.startup import OpenedGroup
+    from raftdjango.node.transport.port import PeerTransport, Receiver
 
     TransportOf = Callable[[OpenedGroup, Receiver], PeerTransport]
 

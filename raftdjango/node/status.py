@@ -10,19 +10,19 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.node.consensus.loop import monotonic_ms
+from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.limits import DISK_STALL_S
-from raftdjango.node.local_lock import process_with_lock
-from raftdjango.writeset import MemberRole, member_name
+from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.sqlite_lock_holder import process_with_lock
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftcore import Status
-    from raftdjango.node.database import MemberRow
     from raftdjango.node.group import Group
-    from raftdjango.node.opening import OpenedGroup
-    from raftdjango.node.peers.peer_pb2 import MemberFact, MemberFacts
+    from raftdjango.node.startup import OpenedGroup
+    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.wire.peer_pb2 import MemberFact, MemberFacts
 
 
 def member_facts(

@@ -18,22 +18,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from raftdjango.applier import (
-    Applier,
-    LogEntry,
-    commands,
-    expected_digest,
-    open_database,
-    stored_outcome,
-)
+from raftdjango.applier import Applier, LogEntry, commands, open_database
 from raftdjango.applier.winners import Winners
 from raftdjango.backends.sqlite3.capture.journal import new_pins
 from raftdjango.client import LockedOut, Outcome, proposal_ids
 from raftdjango.client.local_database import local_outcome
-from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.testing import faults
-from raftdjango.testing.leader import Leader
-from raftdjango.writeset import (
+from raftdjango.entries import (
     LEVEL,
     Command,
     RaiseLevel,
@@ -43,14 +33,19 @@ from raftdjango.writeset import (
     decode_command,
     encode_command,
 )
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.sql.digests import expected_digest
+from raftdjango.system_tables.schema import stored_outcome
+from raftdjango.testing import faults
+from raftdjango.testing.leader import Leader
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable
 
     from raftdjango.backends.sqlite3.base import DatabaseWrapper
-    from raftdjango.client.channel_pb2 import TakeTurn, TurnState
     from raftdjango.client.uncertain import Uncertain
+    from raftdjango.wire.worker_pb2 import LockRequest, LockState
 
 TRANSACTION_BYTES_MAX = 64 * 1024 * 1024
 FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
@@ -217,7 +212,7 @@ class InProcessClient:
             return int(connection.execute(APPLIED_INDEX_SQL).fetchone()[0])
         return self.consensus.applier.state.applied_index
 
-    def lock(self, take: TakeTurn, *, timeout_s: float) -> TurnState:
+    def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
         """See `raftdjango.client.NodeClient.lock`; among the threads of this process."""
         consensus = self.consensus
         self._tokens.add((consensus.leader, take.proposal_id))
@@ -225,7 +220,7 @@ class InProcessClient:
         state.index = consensus.applier.state.applied_index if state.index else 0
         return state
 
-    def keep(self, token: bytes) -> TurnState:
+    def keep(self, token: bytes) -> LockState:
         """See `raftdjango.client.NodeClient.keep`."""
         return self.consensus.leader.keep(token)
 

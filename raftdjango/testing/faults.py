@@ -18,8 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.client import Outcome
 from raftdjango.client.uncertain import Uncertain
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -33,11 +32,12 @@ from raftdjango.writeset import (
     WriteSet,
     decode_command,
 )
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftdjango.writeset import Row
+    from raftdjango.entries import Row
 
 INJECTED = "(injected by raftdjango.testing.faults)"
 

@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.client import LockedOut
-from raftdjango.node.writes.intake import NotAppended
+from raftdjango.node.proposals.leader import NotAppended
 from raftdjango.write_lock.node import Locks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.client import Outcome
-    from raftdjango.client.channel_pb2 import TakeTurn, TurnState
-    from raftdjango.node.peers.peer_pb2 import Turn
+    from raftdjango.wire.peer_pb2 import LockMessage
+    from raftdjango.wire.worker_pb2 import LockRequest, LockState
 
 SWEEP_S = 0.02
 
@@ -81,15 +81,15 @@ class Leader:
                     self.locks.on_applied()
                     self._changed.notify_all()
 
-    def lock(self, take: TakeTurn, timeout_s: float) -> TurnState:
+    def lock(self, take: LockRequest, timeout_s: float) -> LockState:
         """Ask for a lock, and wait for the answer."""
-        told: list[TurnState] = []
+        told: list[LockState] = []
         with self._changed:
             self.locks.take(take, deadline=self.now() + timeout_s, told=told.append)
             self._wait_until(lambda: told)
         return told[0]
 
-    def keep(self, token: bytes) -> TurnState:
+    def keep(self, token: bytes) -> LockState:
         """Ask how the write lock stands."""
         with self._changed:
             return self.locks.keep(token)
@@ -115,7 +115,7 @@ class Leader:
         """No other process has the file."""
         return ""
 
-    def send_turn(self, to: str, item: Turn) -> None:
+    def send_turn(self, to: str, item: LockMessage) -> None:
         """There is no other node."""
 
     def let_go(self, proposal_id: bytes) -> None:

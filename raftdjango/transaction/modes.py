@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
-from raftdjango.backends.sqlite3.transactions import modes
+from raftdjango.backends.sqlite3 import modes
 
 if TYPE_CHECKING:
     from contextlib import _GeneratorContextManager

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 from asgiref.sync import iscoroutinefunction
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from raftdjango.backends.sqlite3.transactions import modes
+from raftdjango.backends.sqlite3 import modes
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction.serializable import serializable
 from raftdjango.transaction.waiting import wait_applied

@@ -13,12 +13,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango.entries import KeyLease, MalformedCommand, Wanted, decode_command, member_name
+from raftdjango.entries.locked_rows import Place, decode_locked_rows, is_write
 from raftdjango.node.limits import LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX, LOCKING_MAX
-from raftdjango.node.peers.peer_pb2 import Turn
-from raftdjango.node.writes.intake import NotAppended
+from raftdjango.node.proposals.leader import NotAppended
+from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.rows import Answer, RowLocks
-from raftdjango.writeset import KeyLease, MalformedCommand, Wanted, decode_command, member_name
-from raftdjango.writeset.claims import Place, decode_claims, is_write
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -61,7 +61,7 @@ class _Asker:
     heard_at: float
     request: int | None = None
     """The number of its latest request."""
-    answer: Turn | None = None
+    answer: LockMessage | None = None
     """The answer to that request; None while it waits."""
     lock_request: int = 0
     """The number of its latest request for the write lock."""
@@ -77,7 +77,7 @@ class _Asker:
 class LockKeeper:
     """The locks of one group, while this node leads it."""
 
-    def __init__(self, view: LeaderView, say: Callable[[str, Turn], None]) -> None:
+    def __init__(self, view: LeaderView, say: Callable[[str, LockMessage], None]) -> None:
         """`say(node_id, message)` sends a message to a node, which may be this one."""
         self._view = view
         self._say = say
@@ -101,7 +101,7 @@ class LockKeeper:
         self._last_write = self._view.last_index
         self._unheard = set(others)
         self._gather_until = self._view.now() + GATHER_S
-        self._early: dict[bytes, tuple[str, Turn]] = {}
+        self._early: dict[bytes, tuple[str, LockMessage]] = {}
         """The requests that cannot be judged yet, because this node may not know of all locks."""
         self._has_all_rows = False
         """Whether the holder may have rows of which this node has not heard."""
@@ -127,63 +127,74 @@ class LockKeeper:
 
     # -- what nodes say ------------------------------------------------------------------------
 
-    def hear(self, sender: str, item: Turn) -> None:
+    def hear(self, sender: str, item: LockMessage) -> None:
         """Take a node's message about one of its transactions."""
         asker = self._askers.get(item.token)
         if asker is not None:
             asker.heard_at = self._view.now()
         try:
-            if item.kind == Turn.TAKE:
+            if item.kind == LockMessage.TAKE:
                 self._take(sender, item, asker)
-            elif item.kind == Turn.KEEP:
+            elif item.kind == LockMessage.KEEP:
                 self._keep(sender, item)
-            elif item.kind == Turn.READY and item.token:
+            elif item.kind == LockMessage.READY and item.token:
                 self._has_all_rows &= item.token != self.holder
-            elif item.kind == Turn.READY:
-                self._say(sender, Turn(kind=Turn.WELCOME))
+            elif item.kind == LockMessage.READY:
+                self._say(sender, LockMessage(kind=LockMessage.WELCOME))
                 self._unheard.discard(sender)
-            elif item.kind == Turn.END:
+            elif item.kind == LockMessage.END:
                 self._end(item.token)
             elif asker is not None:
                 self._follow_up(item, asker)
             elif not self._unheard:
-                self._say(sender, Turn(token=item.token, kind=Turn.LOST))
+                self._say(sender, LockMessage(token=item.token, kind=LockMessage.LOST))
         except MalformedCommand:
-            self._say(sender, Turn(token=item.token, kind=Turn.REFUSED, request=item.request))
+            self._say(
+                sender,
+                LockMessage(token=item.token, kind=LockMessage.REFUSED, request=item.request),
+            )
         self._go_on()
 
-    def _follow_up(self, item: Turn, asker: _Asker) -> None:
+    def _follow_up(self, item: LockMessage, asker: _Asker) -> None:
         if item.unlocked and item.unlocked >= asker.lock_request:
             self._unlock(item.token)
-        if item.request == asker.request and item.kind == Turn.GIVE_UP:
+        if item.request == asker.request and item.kind == LockMessage.GIVE_UP:
             self._queue.pop(item.token, None)
             self.rows.give_up(item.token)
         elif item.request == asker.request and item.request:
             self._repeat_answer(item.token, asker)
 
-    def _take(self, sender: str, item: Turn, asker: _Asker | None) -> None:
+    def _take(self, sender: str, item: LockMessage, asker: _Asker | None) -> None:
         token = item.token
         if asker is not None and asker.request is not None and item.request <= asker.request:
             self._repeat_answer(token, asker)
             return
-        rows = decode_claims(item.rows) if item.rows else []
+        rows = decode_locked_rows(item.rows) if item.rows else []
         is_new = asker is None and token not in self._early
         is_full = is_new and len(self._askers) + len(self._early) >= LOCKING_MAX
         if not token or is_full or not self._has_room(len(rows)):
-            self._say(sender, Turn(token=token, kind=Turn.REFUSED, request=item.request))
+            self._say(
+                sender, LockMessage(token=token, kind=LockMessage.REFUSED, request=item.request)
+            )
             return
         if rows and token != self.holder:
             self._rows_without_lock_at = self._view.now()
         if self._is_early(item):
             self._early[token] = sender, item
             if self.holder and self._has_all_rows and (holder := self._askers[self.holder]).name:
-                wanted_rows = Turn(token=self.holder, kind=Turn.WANTED, rows_are_free=True)
+                wanted_rows = LockMessage(
+                    token=self.holder, kind=LockMessage.WANTED, rows_are_free=True
+                )
                 self._say(holder.node_id, wanted_rows)
             return
         self._early.pop(token, None)
         asker = self._askers.setdefault(token, _Asker(sender, self._view.now()))
         asker.request, asker.answer = item.request, None
-        wanted = Wanted(item.wanted) if item.wanted in (Turn.NOWAIT, Turn.SKIP) else Wanted.WAIT
+        wanted = (
+            Wanted(item.wanted)
+            if item.wanted in (LockMessage.NOWAIT, LockMessage.SKIP)
+            else Wanted.WAIT
+        )
         if item.rows:
             self._take_rows(token, rows, wanted)
         else:
@@ -195,7 +206,7 @@ class LockKeeper:
     def _take_lock(self, token: bytes, wanted: Wanted) -> None:
         self._unlock(token)
         if wanted is Wanted.NOWAIT and (self.holder is not None or self._queue):
-            self._answer(token, Turn.REFUSED)
+            self._answer(token, LockMessage.REFUSED)
         else:
             self._queue[token] = None
             self._go_on()
@@ -207,24 +218,24 @@ class LockKeeper:
         if answer is Answer.GRANTED:
             self._grant_rows(token, taken)
         elif answer is Answer.REFUSED:
-            self._answer(token, Turn.REFUSED, taken=taken)
+            self._answer(token, LockMessage.REFUSED, taken=taken)
 
     def _has_room(self, rows: int) -> bool:
         return not rows or rows <= min(
             LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX - len(self.rows) - self.rows.rows_asked
         )
 
-    def _is_early(self, take: Turn) -> bool:
+    def _is_early(self, take: LockMessage) -> bool:
         holder_first = self._has_all_rows and self.holder not in (None, take.token)
         return bool(self._unheard or (holder_first and take.rows))
 
-    def _keep(self, sender: str, item: Turn) -> None:
+    def _keep(self, sender: str, item: LockMessage) -> None:
         """Let a transaction have what its node says that it has, unless another has it by now."""
         token, now = item.token, self._view.now()
         asker = self._askers.setdefault(token, _Asker(sender, now))
         if item.rows:
             taken = set(item.taken)
-            rows = decode_claims(item.rows)
+            rows = decode_locked_rows(item.rows)
             if self._has_room(len(rows)):
                 self.rows.keep(token, [row for at, row in enumerate(rows) if at not in taken])
             asker.rows_at = now
@@ -241,25 +252,27 @@ class LockKeeper:
     def _take_away(self, token: bytes) -> None:
         node_id = self._askers[token].node_id
         self._end(token)
-        self._say(node_id, Turn(token=token, kind=Turn.LOST))
+        self._say(node_id, LockMessage(token=token, kind=LockMessage.LOST))
 
-    def _describe(self, asker: _Asker, item: Turn) -> None:
+    def _describe(self, asker: _Asker, item: LockMessage) -> None:
         asker.lock_request, asker.name = item.request, item.holder
         asker.limit_s = item.longest_ms / 1000 or LIMIT_S
 
     def _repeat_answer(self, token: bytes, asker: _Asker) -> None:
         """Tell the node again what became of its latest request, or whom it waits for."""
-        item = asker.answer or Turn(token=token, kind=Turn.WAITING, request=asker.request)
+        item = asker.answer or LockMessage(
+            token=token, kind=LockMessage.WAITING, request=asker.request
+        )
         if asker.answer is None and self.holder is not None:
             holder = self._askers[self.holder]
             item.holder = f"{holder.name or 'a worker'} on {member_name(holder.node_id)}"
             item.held_ms = int(1000 * (self._view.now() - self._granted_at))
         self._say(asker.node_id, item)
 
-    def _answer(self, token: bytes, kind: Turn.Kind, **fields: object) -> None:
+    def _answer(self, token: bytes, kind: LockMessage.Kind, **fields: object) -> None:
         asker = self._askers[token]
-        asker.answer = Turn(token=token, kind=kind, request=asker.request, **fields)  # type: ignore[arg-type]
-        self.granted += kind == Turn.GRANTED
+        asker.answer = LockMessage(token=token, kind=kind, request=asker.request, **fields)  # type: ignore[arg-type]
+        self.granted += kind == LockMessage.GRANTED
         self._say(asker.node_id, asker.answer)
 
     # -- proposals -----------------------------------------------------------------------------
@@ -355,7 +368,7 @@ class LockKeeper:
         asker = self._askers[token]
         asker.rows_at = self._view.now()
         if asker.answer is None:
-            self._answer(token, Turn.GRANTED, index=self._last_write, taken=taken)
+            self._answer(token, LockMessage.GRANTED, index=self._last_write, taken=taken)
 
     def _grant_lock(self, token: bytes) -> None:
         del self._queue[token]
@@ -368,7 +381,7 @@ class LockKeeper:
         self._has_all_rows = rows_are_free or not self._askers[token].name
         self._answer(
             token,
-            Turn.GRANTED,
+            LockMessage.GRANTED,
             index=self._granted_index,
             rows_are_free=rows_are_free,
             locked_tables=self.rows.locked_tables(token),
@@ -408,7 +421,7 @@ class LockKeeper:
                 self.timed_out += 1
                 self._take_away(token)
             elif is_wanted:
-                self._say(asker.node_id, Turn(token=token, kind=Turn.WANTED))
+                self._say(asker.node_id, LockMessage(token=token, kind=LockMessage.WANTED))
         self._go_on()
         for proposal_id in [each for each, since in self._held.items() if now - since >= HELD_S]:
             if self._held.pop(proposal_id, None) is not None:

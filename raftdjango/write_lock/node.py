@@ -11,15 +11,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.client.channel_pb2 import TurnState
 from raftdjango.node.limits import LOCK_BYTES_MAX, LOCKING_MAX
-from raftdjango.node.peers.peer_pb2 import Turn
+from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.wire.worker_pb2 import LockState
 from raftdjango.write_lock.leader import SILENCE_S, LeaderView, LockKeeper
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftdjango.client.channel_pb2 import TakeTurn
+    from raftdjango.wire.worker_pb2 import LockRequest
 
 REPEAT_S = 0.25
 """The time between two messages about the same transaction, and between two answers to a worker that waits."""
@@ -34,9 +34,15 @@ WELCOME_S = 3.0
 REQUESTS_MAX = 2**31
 """Requests are numbered anew from here on, since a message has 32 bits for the number."""
 NO_LEADER = "no leader is known, so most likely no majority of the nodes can be reached"
-_FROM_LEADER = (Turn.GRANTED, Turn.WAITING, Turn.REFUSED, Turn.LOST, Turn.WANTED)
+_FROM_LEADER = (
+    LockMessage.GRANTED,
+    LockMessage.WAITING,
+    LockMessage.REFUSED,
+    LockMessage.LOST,
+    LockMessage.WANTED,
+)
 
-Told = Callable[[TurnState], None]
+Told = Callable[[LockState], None]
 
 
 class NodeView(LeaderView, Protocol):
@@ -54,7 +60,7 @@ class NodeView(LeaderView, Protocol):
     def held_up(self) -> str:
         """Name the process that keeps this node from applying entries; empty if none does."""
 
-    def send_turn(self, to: str, item: Turn) -> None:
+    def send_turn(self, to: str, item: LockMessage) -> None:
         """Send a message to another node; it may be lost."""
 
 
@@ -62,7 +68,7 @@ class NodeView(LeaderView, Protocol):
 class _Request:
     """What a worker waits for."""
 
-    take: TakeTurn
+    take: LockRequest
     told: Told | None
     """None between two questions of a worker that waits for the write lock."""
     answer_by: float
@@ -72,9 +78,9 @@ class _Request:
     """0 while the leader has not been asked."""
     after: int = 0
     """This node applies the log up to here before it asks."""
-    waiting: Turn | None = None
+    waiting: LockMessage | None = None
     """The leader's latest word that the request is in its queue."""
-    granted: Turn | None = None
+    granted: LockMessage | None = None
     granted_at: float = 0.0
 
     def ask_anew(self) -> None:
@@ -87,9 +93,9 @@ class _Transaction:
     """A worker's transaction that has locks or waits for some."""
 
     request: _Request | None = None
-    lock: Turn | None = None
+    lock: LockMessage | None = None
     """The write lock, as a new leader is told of it."""
-    rows: list[Turn] = field(default_factory=list)
+    rows: list[LockMessage] = field(default_factory=list)
     """The row locks, likewise."""
     rows_are_wanted: bool = False
     """Whether others have asked for rows since a grant said that all were free."""
@@ -137,7 +143,7 @@ class Locks:
 
     # -- what workers ask ----------------------------------------------------------------------
 
-    def take(self, take: TakeTurn, *, deadline: float, told: Told) -> None:
+    def take(self, take: LockRequest, *, deadline: float, told: Told) -> None:
         """Ask for rows, or without rows for the write lock; `told` is called once.
 
         A request with `patience_ms` is answered within `REPEAT_S`.  If it still waits then, it keeps its place,
@@ -148,16 +154,16 @@ class Locks:
         if (known is None and len(self._transactions) >= LOCKING_MAX) or len(
             take.rows
         ) > LOCK_BYTES_MAX:
-            told(TurnState(why="too many transactions wait for locks"))
+            told(LockState(why="too many transactions wait for locks"))
             return
         if self._requests >= REQUESTS_MAX and not self._transactions:
             self._requests = 0
         transaction = self._transactions.setdefault(token, _Transaction())
         lock = transaction.lock
         if take.rows and lock and lock.rows_are_free and not transaction.rows_are_wanted:
-            transaction.rows.append(Turn(token=token, kind=Turn.KEEP, rows=take.rows))
+            transaction.rows.append(LockMessage(token=token, kind=LockMessage.KEEP, rows=take.rows))
             self._tell_leader(transaction.rows[-1])
-            told(TurnState(begun=True))
+            told(LockState(begun=True))
             return
         answer_by = now + REPEAT_S if take.patience_ms else deadline
         request = transaction.request
@@ -165,7 +171,7 @@ class Locks:
             request.told, request.answer_by = told, answer_by
         else:
             if request is not None and request.told is not None:
-                request.told(TurnState(why="the transaction has asked for another lock"))
+                request.told(LockState(why="the transaction has asked for another lock"))
             if not take.rows:
                 transaction.lock, transaction.unlocked = None, self._requests
             # Reading must not wait for a leader that has been missing for long.
@@ -174,15 +180,15 @@ class Locks:
             request = transaction.request = _Request(take, told, answer_by, progress_at=since)
         self._advance(token, transaction, request)
 
-    def keep(self, token: bytes) -> TurnState:
+    def keep(self, token: bytes) -> LockState:
         """A holder shows that it is alive: tell it whether it has the lock still, and whether others wait."""
         transaction = self._transactions.get(token)
         if transaction is None or transaction.lock is None:
-            return TurnState()
+            return LockState()
         transaction.heard_at = self._view.now()
         if self._view.applied_index >= self._view.commit_index:
             transaction.applied_at = transaction.heard_at
-        return TurnState(begun=True, wanted=self._is_wanted(transaction))
+        return LockState(begun=True, wanted=self._is_wanted(transaction))
 
     def unlock(self, token: bytes) -> None:
         """Give the write lock back, or stop waiting for it; the transaction keeps its rows."""
@@ -190,7 +196,7 @@ class Locks:
         if transaction is None:
             return
         if transaction.request is not None and not transaction.request.take.rows:
-            self._settle(token, transaction, TurnState(why="the transaction has stopped waiting"))
+            self._settle(token, transaction, LockState(why="the transaction has stopped waiting"))
         transaction.lock, transaction.unlocked = None, self._requests
         if self._is_welcome:
             self._confirm(token, transaction)
@@ -201,7 +207,7 @@ class Locks:
         """The transaction is over, or its worker is gone."""
         self._coming.discard(token)
         if self._transactions.pop(token, None) is not None:
-            self._tell_leader(Turn(token=token, kind=Turn.END))
+            self._tell_leader(LockMessage(token=token, kind=LockMessage.END))
 
     def drain(self) -> None:
         """This node is about to stop: ask its holder to yield."""
@@ -249,7 +255,7 @@ class Locks:
             self._confirm(token, transaction)
         elif take.patience_ms and request.told is not None and now >= request.answer_by:
             told, request.told = request.told, None
-            told(TurnState(waiting=True, why=self._obstacle(request)))
+            told(LockState(waiting=True, why=self._obstacle(request)))
         if transaction.request is request and (request.granted or not request.number):
             self._coming.add(token)
 
@@ -284,9 +290,9 @@ class Locks:
         )
 
     def _begin(
-        self, token: bytes, transaction: _Transaction, request: _Request, granted: Turn
+        self, token: bytes, transaction: _Transaction, request: _Request, granted: LockMessage
     ) -> None:
-        kept = self._message(token, request, Turn.KEEP)
+        kept = self._message(token, request, LockMessage.KEEP)
         kept.index, kept.rows_are_free = granted.index, granted.rows_are_free
         kept.taken.extend(granted.taken)
         if request.take.rows:
@@ -295,7 +301,7 @@ class Locks:
             transaction.lock = kept
             transaction.heard_at = transaction.applied_at = self._view.now()
             transaction.silence_s = request.take.silence_ms / 1000
-        state = TurnState(
+        state = LockState(
             begun=True,
             index=granted.index,
             taken=granted.taken,
@@ -304,14 +310,16 @@ class Locks:
         self._settle(token, transaction, state)
 
     def _give_up(self, token: bytes, transaction: _Transaction, request: _Request) -> None:
-        self._tell_leader(Turn(token=token, kind=Turn.GIVE_UP, request=request.number))
+        self._tell_leader(
+            LockMessage(token=token, kind=LockMessage.GIVE_UP, request=request.number)
+        )
         if not request.take.rows:
             transaction.unlocked = self._requests
         # A worker whose node stops waits for the next one, as it does for a proposal.
-        state = TurnState(why=self._obstacle(request), stopping=self._is_draining)
+        state = LockState(why=self._obstacle(request), stopping=self._is_draining)
         self._settle(token, transaction, state)
 
-    def _settle(self, token: bytes, transaction: _Transaction, state: TurnState) -> None:
+    def _settle(self, token: bytes, transaction: _Transaction, state: LockState) -> None:
         request, transaction.request = transaction.request, None
         assert request is not None
         self._coming.discard(token)
@@ -368,9 +376,9 @@ class Locks:
 
     # -- between nodes -------------------------------------------------------------------------
 
-    def on_turn(self, sender: str, item: Turn) -> None:
+    def on_turn(self, sender: str, item: LockMessage) -> None:
         """Take a message of a peer, or of this node itself."""
-        if item.kind == Turn.WELCOME:
+        if item.kind == LockMessage.WELCOME:
             self._is_welcome |= sender == self._view.leader
             self._advance_all(list(self._transactions))
         elif item.kind in _FROM_LEADER:
@@ -378,20 +386,22 @@ class Locks:
         elif self._view.leader == self._view.node_id:
             self.keeper.hear(sender, item)
 
-    def _answered(self, sender: str, item: Turn) -> None:
+    def _answered(self, sender: str, item: LockMessage) -> None:
         token = item.token
         transaction = self._transactions.get(token)
         if transaction is None:
-            if item.kind == Turn.GRANTED:  # It came too late: no worker here wants it.
-                self._say_to(sender, Turn(token=token, kind=Turn.END))
+            if item.kind == LockMessage.GRANTED:  # It came too late: no worker here wants it.
+                self._say_to(sender, LockMessage(token=token, kind=LockMessage.END))
             return
         request = transaction.request
-        if item.kind == Turn.WANTED and item.rows_are_free:
+        if item.kind == LockMessage.WANTED and item.rows_are_free:
             transaction.rows_are_wanted = True
-            self._say_to(sender, Turn(token=token, kind=Turn.READY))  # It follows every KEEP.
-        elif item.kind == Turn.WANTED:
+            self._say_to(
+                sender, LockMessage(token=token, kind=LockMessage.READY)
+            )  # It follows every KEEP.
+        elif item.kind == LockMessage.WANTED:
             transaction.wanted_at = self._view.now()
-        elif item.kind == Turn.LOST:
+        elif item.kind == LockMessage.LOST:
             transaction.lock, transaction.rows = None, []
             if request is None:
                 self.end(token)
@@ -400,7 +410,9 @@ class Locks:
         elif request is not None:
             self._request_answered(transaction, request, item)
 
-    def _request_answered(self, transaction: _Transaction, request: _Request, item: Turn) -> None:
+    def _request_answered(
+        self, transaction: _Transaction, request: _Request, item: LockMessage
+    ) -> None:
         token, now = item.token, self._view.now()
         if item.request > request.number:
             # It answers a request that this node has dropped, or has made before it was restarted.
@@ -410,10 +422,10 @@ class Locks:
             request.ask_anew()
         elif not request.number or item.request not in (0, request.number):
             pass  # It answers an earlier request.  The first release does not number them.
-        elif item.kind == Turn.WAITING:
+        elif item.kind == LockMessage.WAITING:
             request.waiting, request.progress_at = item, now
-        elif item.kind == Turn.REFUSED:
-            state = TurnState(taken=item.taken, why="the leader has refused the lock")
+        elif item.kind == LockMessage.REFUSED:
+            state = LockState(taken=item.taken, why="the leader has refused the lock")
             self._settle(token, transaction, state)
         elif request.granted is None:
             request.granted, request.granted_at, request.progress_at = item, now, now
@@ -425,18 +437,22 @@ class Locks:
         request = transaction.request
         number = request.number if request is not None and request.granted is None else 0
         if request is not None and number and request.waiting is None:
-            self._tell_leader(self._message(token, request, Turn.TAKE))
+            self._tell_leader(self._message(token, request, LockMessage.TAKE))
         elif (request and request.number) or transaction.lock is not None or transaction.rows:
-            hold = Turn(token=token, kind=Turn.HOLD, request=number, unlocked=transaction.unlocked)
+            hold = LockMessage(
+                token=token, kind=LockMessage.HOLD, request=number, unlocked=transaction.unlocked
+            )
             self._tell_leader(hold)
         elif request is not None:
-            self._tell_leader(Turn(token=token, kind=Turn.END))  # It has nothing, and asks later.
+            self._tell_leader(
+                LockMessage(token=token, kind=LockMessage.END)
+            )  # It has nothing, and asks later.
         else:
             self.end(token)
 
-    def _message(self, token: bytes, request: _Request, kind: Turn.Kind) -> Turn:
+    def _message(self, token: bytes, request: _Request, kind: LockMessage.Kind) -> LockMessage:
         take = request.take
-        return Turn(
+        return LockMessage(
             token=token,
             kind=kind,
             request=request.number,
@@ -448,13 +464,13 @@ class Locks:
 
     def _greet(self) -> None:
         self._greeted_at = self._view.now()
-        self._tell_leader(Turn(kind=Turn.READY))
+        self._tell_leader(LockMessage(kind=LockMessage.READY))
 
-    def _tell_leader(self, item: Turn) -> None:
+    def _tell_leader(self, item: LockMessage) -> None:
         if self._view.leader is not None:
             self._say_to(self._view.leader, item)
 
-    def _say_to(self, to: str, item: Turn) -> None:
+    def _say_to(self, to: str, item: LockMessage) -> None:
         if to == self._view.node_id:
             self.on_turn(to, item)
         else:

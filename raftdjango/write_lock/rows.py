@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from raftdjango.writeset import Wanted
-from raftdjango.writeset.claims import Place, written
+from raftdjango.entries import Wanted
+from raftdjango.entries.locked_rows import Place, written
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

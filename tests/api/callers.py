@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import requests
 
 from raftcore.messages import Heartbeat
-from raftdjango.node.peers.batches import encode_batch
-from raftdjango.node.peers.signing import PeerIdentity, Signer
-from raftdjango.node.peers.transport import messages_path
+from raftdjango.node.transport.batches import encode_batch
+from raftdjango.node.transport.signing import PeerIdentity, Signer
+from raftdjango.node.transport.transport import messages_path
 from tests.api.nodes import GROUP, SECRET, Node, make_node
 
 if TYPE_CHECKING:

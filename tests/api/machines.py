@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from pathlib import Path
 
-    from raftdjango.node.peers.peer_pb2 import Join
+    from raftdjango.wire.peer_pb2 import Join
 
 GROUP = "default"
 

@@ -11,8 +11,8 @@ from typing import Any
 import requests
 
 from raftdjango.node.http.wire import BODY_BYTES_MAX
-from raftdjango.node.peers.batches import encode_batch
-from raftdjango.node.peers.peer_pb2 import Batch, Fragment
+from raftdjango.node.transport.batches import encode_batch
+from raftdjango.wire.peer_pb2 import Batch, Fragment
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller, refusal, still_serves, with_node
 from tests.api.nodes import Node
 

@@ -15,10 +15,10 @@ import requests
 
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.http.server import HttpServer, bind
-from raftdjango.node.peers.batches import encode_batch
-from raftdjango.node.peers.peer_pb2 import Batch, CopyPart
-from raftdjango.node.peers.signing import PeerIdentity
-from raftdjango.node.peers.transport import copy_path, messages_path
+from raftdjango.node.transport.batches import encode_batch
+from raftdjango.node.transport.signing import PeerIdentity
+from raftdjango.node.transport.transport import copy_path, messages_path
+from raftdjango.wire.peer_pb2 import Batch, CopyPart
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller, refusal, still_serves, with_node
 from tests.api.nodes import GROUP, Node, make_node, running, until
 

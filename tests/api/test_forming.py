@@ -17,9 +17,9 @@ from raftcore.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from raftdjango.node.database import MemberRow
-from raftdjango.node.forming.decisions import Forming, PeerRefused, forming_digest, sorted_nodes
-from raftdjango.writeset import MemberRole
+from raftdjango.entries import MemberRole
+from raftdjango.node.bootstrap.decisions import Forming, PeerRefused, forming_digest, sorted_nodes
+from raftdjango.node.startup_checks import MemberRow
 
 if TYPE_CHECKING:
     from pathlib import Path

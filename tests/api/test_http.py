@@ -11,7 +11,7 @@ import pytest
 
 from raftdjango.node.http import server as http_server
 from raftdjango.node.http.wire import BODY_BYTES_MAX
-from raftdjango.node.peers.batches import encode_batch
+from raftdjango.node.transport.batches import encode_batch
 from tests.api.callers import HEARTBEAT
 from tests.api.connections import GONE, LIVE, READY, Client, signed, with_node
 from tests.api.nodes import Node, until

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftdjango.node.peers import calls
-from raftdjango.node.peers.port import Forward
+from raftdjango.node.transport import calls
+from raftdjango.node.transport.port import Forward
 from tests.api.callers import HEARTBEAT
 from tests.api.nodes import Node, make_node, until
 

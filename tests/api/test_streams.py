@@ -13,13 +13,13 @@ import pytest
 from raftcore.messages import AppendEntries, Heartbeat, HeartbeatResponse
 from raftcore.types import Entry, EntryKind
 from raftdjango.node.http.wire import Answer, exchange
-from raftdjango.node.peers import links, stream
-from raftdjango.node.peers.batches import cut, encode_batch
-from raftdjango.node.peers.calls import PROTOCOL
-from raftdjango.node.peers.peer_pb2 import Batch, Fragment, NodeIdentity
-from raftdjango.node.peers.port import Forward
-from raftdjango.node.peers.signing import frame_keys
-from raftdjango.node.peers.stream import HEAD
+from raftdjango.node.transport import links, stream
+from raftdjango.node.transport.batches import cut, encode_batch
+from raftdjango.node.transport.calls import PROTOCOL
+from raftdjango.node.transport.port import Forward
+from raftdjango.node.transport.signing import frame_keys
+from raftdjango.node.transport.stream import HEAD
+from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller
 from tests.api.nodes import Node, make_node, running, until
 

@@ -6,7 +6,7 @@ import sqlite3
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier import Applied, Applier, LogEntry, open_database
-from raftdjango.writeset import (
+from raftdjango.entries import (
     Body,
     Command,
     Delete,
@@ -23,8 +23,8 @@ from raftdjango.writeset import (
     WriteSet,
     encode_command,
     row_digest,
-    rows_digest,
 )
+from raftdjango.sql.determinism import rows_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -10,7 +10,7 @@ import pytest
 from raftdjango.applier import Applier, EnvironmentFault, LogEntry
 from raftdjango.applier.groups import LIGHT_ROWS_MAX, LIGHT_VALUE_BYTES_MAX
 from raftdjango.applier.outcomes import PRUNE_EVERY
-from raftdjango.writeset import (
+from raftdjango.entries import (
     Barrier,
     BlindDelete,
     BlindInsert,

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import Applier, LogEntry, tables_digest, user_tables
-from raftdjango.writeset import (
+from raftdjango.applier import Applier, LogEntry
+from raftdjango.entries import (
     Barrier,
     BindIncarnation,
     BlindDelete,
@@ -31,6 +31,7 @@ from raftdjango.writeset import (
     encode_command,
     row_digest,
 )
+from raftdjango.sql.digests import tables_digest, user_tables
 from tests.applier.replica import PINS, Replica, sql
 
 if TYPE_CHECKING:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.applier import read_state
-from raftdjango.writeset import (
+from raftdjango.entries import (
     Barrier,
     BindIncarnation,
     BlindInsert,
@@ -17,6 +16,7 @@ from raftdjango.writeset import (
     Verdict,
     VerdictKind,
 )
+from raftdjango.system_tables.schema import read_state
 from tests.applier.replica import sql
 
 AUTO = "CREATE TABLE auto (id integer PRIMARY KEY AUTOINCREMENT, v)"

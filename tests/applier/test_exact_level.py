@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.writeset import Insert, InsertStaged, RaiseLevel, Stage, Table, VerdictKind
-from raftdjango.writeset.parts import EXACT_LEVEL
+from raftdjango.entries import Insert, InsertStaged, RaiseLevel, Stage, Table, VerdictKind
+from raftdjango.entries.commands import EXACT_LEVEL
 from tests.applier.test_keys import create
 
 ITEM = Table("item", ("id", "body"), (0,))

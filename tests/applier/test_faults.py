@@ -16,12 +16,11 @@ from raftdjango.applier import (
     LogEntry,
     OutOfOrder,
     VerificationFailed,
-    expected_digest,
-    foreign_tables,
     open_database,
-    read_state,
 )
-from raftdjango.writeset import Insert, Table, VerdictKind, WriteSet
+from raftdjango.entries import Insert, Table, VerdictKind, WriteSet
+from raftdjango.sql.digests import expected_digest
+from raftdjango.system_tables.schema import foreign_tables, read_state
 from tests.applier.replica import Replica, sql
 
 T = Table("t", ("id", "v"), (0,))

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -212,7 +212,7 @@ def _rows(node: Replica, table: Table) -> list[tuple[object, ...]]:
 
 def _as_operations(node: Replica, transaction: list[tuple[object, ...]]) -> list[object]:
     """The transaction as captured operations, made on the node's own snapshot and rolled back."""
-    from raftdjango.writeset import Delete, Update, row_digest
+    from raftdjango.entries import Delete, Update, row_digest
 
     operations: list[object] = []
     node.connection.execute("PRAGMA foreign_keys = OFF")

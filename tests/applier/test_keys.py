@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdjango.applier import Applier
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -22,7 +22,7 @@ from raftdjango.writeset import (
     VerdictKind,
     row_digest,
 )
-from raftdjango.writeset.chosen_keys import keys_chosen
+from raftdjango.entries.chosen_keys import keys_chosen
 from tests.applier.replica import Replica, sql
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ import sqlite3
 import pytest
 from django.db.backends.sqlite3._functions import register
 
-from raftdjango.applier import Applier, LogEntry, read_state, stored_outcome
-from raftdjango.writeset import (
+from raftdjango.applier import Applier, LogEntry
+from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
     Insert,
@@ -18,6 +18,7 @@ from raftdjango.writeset import (
     VerdictKind,
     row_digest,
 )
+from raftdjango.system_tables.schema import read_state, stored_outcome
 from tests.applier.replica import Replica, sql
 
 SCHEMA = (

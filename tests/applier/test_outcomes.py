@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftdjango.applier import OUTCOME_GRACE_MS, stored_outcome
 from raftdjango.applier.outcomes import PRUNE_EVERY
-from raftdjango.writeset import Barrier, Verdict, VerdictKind, WriteSet
+from raftdjango.entries import Barrier, Verdict, VerdictKind, WriteSet
+from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
 
 APPLIED = Verdict(VerdictKind.APPLIED)
 

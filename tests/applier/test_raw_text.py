@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.writeset import BlindUpdate, Table, VerdictKind
+from raftdjango.entries import BlindUpdate, Table, VerdictKind
 from tests.applier.replica import sql
 
 T = Table("t", ("id", "parent", "v"), (0,))

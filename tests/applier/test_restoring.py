@@ -11,9 +11,9 @@ import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault, Locked, open_database
 from raftdjango.applier.restoring import FileMissing, copy_into
-from raftdjango.writeset import Barrier, BlindInsert, KeyLease, Restore, Table, VerdictKind
+from raftdjango.entries import Barrier, BlindInsert, KeyLease, Restore, Table, VerdictKind
 from tests.applier.replica import Replica, sql
-from tests.files.databases import rows, stock_database
+from tests.ops.databases import rows, stock_database
 
 ENTRY = Restore(b"d" * 32)
 ITEM = Table("shop_item", ("id", "name"), (0,))

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault
-from raftdjango.applier.changes import folded
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -26,6 +25,7 @@ from raftdjango.writeset import (
     VerdictKind,
     row_digest,
 )
+from raftdjango.system_tables.changes import folded
 from tests.applier.replica import Replica, sql
 
 if TYPE_CHECKING:

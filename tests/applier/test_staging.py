@@ -12,9 +12,7 @@ from hypothesis import strategies as st
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import engine, staging
 from raftdjango.applier.outcomes import PRUNE_EVERY
-from raftdjango.node.consensus.applier_runner import apply_log
-from raftdjango.node.copies.comparing import digests_of
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindInsert,
     Command,
     Insert,
@@ -29,9 +27,11 @@ from raftdjango.writeset import (
     decode_command,
     encode_command,
 )
-from raftdjango.writeset.claims import written
+from raftdjango.entries.locked_rows import written
+from raftdjango.node.raft.applier_runner import apply_log
+from raftdjango.node.verify.compare import digests_of
 from tests.applier.replica import Replica
-from tests.files.databases import stock_database
+from tests.ops.databases import stock_database
 
 SCHEMA = (
     "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, parent INTEGER REFERENCES t (id),"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.writeset import BlindInsert, Insert, Pins, Table, Verdict, VerdictKind
+from raftdjango.entries import BlindInsert, Insert, Pins, Table, Verdict, VerdictKind
 from tests.applier.replica import PINS, sql
 
 T = Table("t", ("id", "v"), (0,))

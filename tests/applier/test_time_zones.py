@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfoNotFoundError
 import pytest
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.writeset import Insert, Table, VerdictKind
+from raftdjango.entries import Insert, Table, VerdictKind
 
 EVENT = Table("event", ("id", "at"), (0,))
 SCHEMA = (

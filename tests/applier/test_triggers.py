@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import EnvironmentFault, tables_digest, user_tables
+from raftdjango.applier import EnvironmentFault
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, MEET_CONDITION
-from raftdjango.writeset import BlindDelete, BlindUpdate, Insert, Table, VerdictKind
+from raftdjango.entries import BlindDelete, BlindUpdate, Insert, Table, VerdictKind
+from raftdjango.sql.digests import tables_digest, user_tables
 from tests.applier.replica import Replica
 
 ITEM = Table("item", ("id", "body"), (0,))

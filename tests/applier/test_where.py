@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.writeset import ChangeWhere, Table, Verdict, VerdictKind
+from raftdjango.entries import ChangeWhere, Table, Verdict, VerdictKind
 from tests.applier.replica import sql
 
 PARENT = Table("parent", ("id", "size"), (0,))

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection
 
-from raftdjango.backends.sqlite3.statements import unexecuted
-from raftdjango.backends.sqlite3.transactions import commit
-from raftdjango.writeset import WriteSet
+from raftdjango.backends.sqlite3 import autocommit as unexecuted
+from raftdjango.backends.sqlite3 import commit
+from raftdjango.entries import WriteSet
 from tests.backend.helpers import elsewhere
 
 if TYPE_CHECKING:

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS, connection, connections
 
+from raftdjango.entries import WriteSet, decode_command
 from raftdjango.testing.consensus import Consensus
-from raftdjango.writeset import WriteSet, decode_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftdjango.writeset import Operation
+    from raftdjango.entries import Operation
 
 _far_keys = itertools.count(10**9, 10**6)
 

@@ -13,8 +13,9 @@ from django.test import TestCase, TransactionTestCase
 from django.test.utils import isolate_apps
 
 from raftdjango.applier import LogEntry
-from raftdjango.backends.sqlite3.transactions import commit
+from raftdjango.backends.sqlite3 import commit
 from raftdjango.client import Outcome
+from raftdjango.entries import Verdict, VerdictKind
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -22,7 +23,6 @@ from raftdjango.exceptions import (
     TransactionTooLarge,
 )
 from raftdjango.testing import consensus
-from raftdjango.writeset import Verdict, VerdictKind
 from tests.backend.helpers import elsewhere, entries, far_key, kinds, raw, together
 from tests.backend.models import Account, Booking, Tag
 
@@ -391,7 +391,7 @@ class TestCommit(TransactionTestCase):
 
     def test_expiry_is_in_cluster_time_after_twice_the_deadline(self) -> None:
         from raftdjango.conf import get_settings
-        from raftdjango.writeset import decode_command
+        from raftdjango.entries import decode_command
 
         client = connection.replication.client
         seen = []

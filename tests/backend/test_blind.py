@@ -16,8 +16,8 @@ from django.db.models.functions import Upper
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftdjango.backends.sqlite3.blind import by_key as blind
 from raftdjango.backends.sqlite3.capture.tables import read_spec
-from raftdjango.backends.sqlite3.statements import blind
 from tests.backend.blind_models import (
     Colour,
     Drawn,

@@ -9,7 +9,7 @@ from django.db import IntegrityError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from raftdjango.backends.sqlite3.compiler import SQLInsertCompiler
-from raftdjango.backends.sqlite3.transactions.write_lock import WriteLock
+from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from tests.backend.blind_models import (
     NamedKey,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 from django.db import connection, transaction
 
-from raftdjango.backends.sqlite3.transactions.local import STATE_SQL
+from raftdjango.backends.sqlite3.local_transaction import STATE_SQL
 from tests.backend.blind_models import Stamped
 from tests.backend.helpers import elsewhere, entries, kinds, raw
 

@@ -11,7 +11,7 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3.transactions import script
+from raftdjango.backends.sqlite3 import history as script
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.transaction import transaction_mode
 from tests.backend.block_support import (

@@ -9,9 +9,7 @@ from django.db import transaction
 from django.test import TransactionTestCase
 
 from raftdjango.applier.winners import ENTRIES_MAX, Winners
-from raftdjango.exceptions import ConstraintConflict, TransactionConflict
-from raftdjango.naming import model_label, row_name
-from raftdjango.writeset import (
+from raftdjango.entries import (
     Barrier,
     BlindDelete,
     BlindUpdate,
@@ -27,6 +25,8 @@ from raftdjango.writeset import (
     WriteSet,
     encode_command,
 )
+from raftdjango.exceptions import ConstraintConflict, TransactionConflict
+from raftdjango.row_names import model_label, row_name
 from tests.backend.block_support import meanwhile, overtaken
 from tests.backend.helpers import applied_index, elsewhere, raw
 from tests.backend.models import Account, Booking, Tag

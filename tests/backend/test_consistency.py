@@ -10,12 +10,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.test import override_settings
 
-from raftdjango.backends.sqlite3.transactions import commit
+from raftdjango.backends.sqlite3 import commit
+from raftdjango.client.own_writes import recording
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
-from raftdjango.consistency.recording import recording
 from raftdjango.consistency.scopes import in_force
+from raftdjango.entries import MigrationLock
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.writeset import MigrationLock
 from tests.backend.consistency_support import Clock, Node, balance, clock, node
 from tests.backend.helpers import applied_index, elsewhere, raw
 from tests.backend.models import Account

@@ -11,8 +11,8 @@ from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
+from raftdjango.client.consistency_levels import parse_level
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
-from raftdjango.consistency.levels import parse_level
 from raftdjango.consistency.scopes import in_force
 from tests.backend.models import Tag
 

@@ -13,12 +13,12 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3 import creation
 from raftdjango.backends.sqlite3.base import DatabaseWrapper
-from raftdjango.backends.sqlite3.transactions.write_lock import WriteLock
+from raftdjango.backends.sqlite3.write_lock import WriteLock
+from raftdjango.entries import Statement
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.testing import creation
 from raftdjango.testing.consensus import Consensus, InProcessClient
-from raftdjango.writeset import Statement
 from tests.backend.helpers import elsewhere, entries, raw
 from tests.backend.models import Account, Tag
 
@@ -171,7 +171,8 @@ class TestFreshFile(TransactionTestCase):
                 cursor.execute(sql)
 
     def test_opening_a_missing_file_leaves_nothing_that_a_node_would_refuse(self) -> None:
-        from raftdjango.applier import Applier, foreign_tables, open_database
+        from raftdjango.applier import Applier, open_database
+        from raftdjango.system_tables.schema import foreign_tables
 
         wrapper = self.wrapper("fresh-3.db")
         wrapper.introspection.table_names()

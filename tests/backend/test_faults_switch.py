@@ -12,6 +12,7 @@ from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
 from raftdjango.client import Outcome, connect, use_client
+from raftdjango.entries import Command, Verdict, VerdictKind, WriteSet
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -30,7 +31,6 @@ from raftdjango.testing.faults import (
 )
 from raftdjango.transaction import atomic_retry
 from raftdjango.transaction import retry as retry_module
-from raftdjango.writeset import Command, Verdict, VerdictKind, WriteSet
 from tests.backend.helpers import elsewhere, raw
 from tests.backend.models import Account, Booking, Tag
 

@@ -8,9 +8,9 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3.statements.classify import Kind
-from raftdjango.backends.sqlite3.transactions import script
+from raftdjango.backends.sqlite3 import history as script
 from raftdjango.exceptions import NotReplicable
+from raftdjango.sql.classify import Kind
 from tests.backend.block_support import lock_to_write
 from tests.backend.helpers import elsewhere, entries, raw
 from tests.backend.models import Account

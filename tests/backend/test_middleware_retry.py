@@ -21,7 +21,7 @@ from rest_framework.decorators import api_view
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from raftdjango.backends.sqlite3.transactions import modes
+from raftdjango.backends.sqlite3 import modes
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.middleware import RetryMiddleware, never_retry, retry_on_conflict
 from raftdjango.middleware.retry import PARTLY

@@ -8,7 +8,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase
 
-from raftdjango.writeset import decode_command
+from raftdjango.entries import decode_command
 from tests.backend.helpers import far_key, kinds, raw
 from tests.backend.models import Account, Booking, Tag
 
@@ -156,7 +156,7 @@ class TestVerifyMode(TestCase):
     def test_a_lost_change_fails(self) -> None:
         """What capture misses is found by the applier."""
         from raftdjango.applier import VerificationFailed
-        from raftdjango.backends.sqlite3.transactions import commit
+        from raftdjango.backends.sqlite3 import commit
 
         with pytest.MonkeyPatch.context() as patch:
             original = commit.operations

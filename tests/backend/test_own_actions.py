@@ -11,7 +11,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3.transactions import commit
+from raftdjango.backends.sqlite3 import commit
 from tests.backend.helpers import elsewhere, entries, kinds, raw
 
 if TYPE_CHECKING:

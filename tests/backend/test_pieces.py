@@ -6,12 +6,13 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3.transactions import commit, pieces
-from raftdjango.consistency.recording import recording
+from raftdjango.backends.sqlite3 import commit
+from raftdjango.backends.sqlite3 import large_inserts as pieces
+from raftdjango.client.own_writes import recording
+from raftdjango.entries import Stage, Unstage
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
 from raftdjango.testing.consensus import InProcessClient
 from raftdjango.transaction import serializable
-from raftdjango.writeset import Stage, Unstage
 from tests.backend.blind_support import committed
 from tests.backend.helpers import elsewhere, raw
 from tests.backend.models import Account, Booking, Tag

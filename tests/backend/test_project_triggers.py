@@ -11,8 +11,8 @@ import pytest
 from django.db import DatabaseError, IntegrityError, connection, models, transaction
 from django.test import TestCase, TransactionTestCase
 
+from raftdjango.entries import Insert
 from raftdjango.exceptions import NotReplicable
-from raftdjango.writeset import Insert
 from tests.backend.helpers import elsewhere, entries, far_key, raw, together
 from tests.backend.models import Account, Booking
 

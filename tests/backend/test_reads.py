@@ -6,7 +6,7 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3 import chunks
+from raftdjango.backends.sqlite3 import iterator as chunks
 from raftdjango.exceptions import TransactionConflict
 from tests.backend.block_support import meanwhile
 from tests.backend.helpers import elsewhere, raw

@@ -10,8 +10,8 @@ from django.db.migrations.state import ProjectState
 from django.test import TransactionTestCase
 from django.test.utils import isolate_apps
 
+from raftdjango.entries import Insert, Statement
 from raftdjango.exceptions import NotReplicable, TransactionConflict
-from raftdjango.writeset import Insert, Statement
 from tests.backend.blind_support import overtake
 from tests.backend.helpers import elsewhere, entries, far_key, kinds, raw
 from tests.backend.models import Account

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 import apsw
 import pytest
 
-from raftdjango.backends.sqlite3.capture.tables import read_spec
-from raftdjango.backends.sqlite3.statements.blind import (
+from raftdjango.backends.sqlite3.blind.by_condition import change_where
+from raftdjango.backends.sqlite3.blind.by_key import (
     Quoted,
     insert_operation,
     numbers_in,
 )
-from raftdjango.backends.sqlite3.statements.where import change_where
+from raftdjango.backends.sqlite3.capture.tables import read_spec
 
 if TYPE_CHECKING:
     from collections.abc import Callable

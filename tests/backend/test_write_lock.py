@@ -13,7 +13,8 @@ from django.db import connection, connections, models, transaction
 from django.db.models import Count, F, Max
 from django.test.utils import isolate_apps
 
-from raftdjango.backends.sqlite3.transactions import modes, script, write_lock
+from raftdjango.backends.sqlite3 import history as script
+from raftdjango.backends.sqlite3 import modes, write_lock
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable, TransactionConflict
 from raftdjango.transaction import atomic_retry, transaction_mode
 from tests.backend.block_support import (

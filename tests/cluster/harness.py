@@ -27,7 +27,7 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.writeset.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 from tests.cluster.forked import Forked
 
 ROOT = Path(__file__).resolve().parent.parent.parent

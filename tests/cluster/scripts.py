@@ -244,7 +244,7 @@ def bulk(prefix: str, rows: int, size: int) -> None:
     )
 
 
-@mock.patch("raftdjango.backends.sqlite3.transactions.pieces.PIECES_MIN", 10**9)
+@mock.patch("raftdjango.backends.sqlite3.large_inserts.PIECES_MIN", 10**9)
 @atomic_retry
 def large_block(name: str, notes: int, size: int) -> None:
     """One entry of a little more than `notes * size` bytes."""
@@ -254,7 +254,7 @@ def large_block(name: str, notes: int, size: int) -> None:
 
 def in_pieces(name: str, notes: int, size: int, pause: str) -> None:
     """After its second piece it makes the file `pause`, and waits until that is removed."""
-    from raftdjango.backends.sqlite3.transactions import pieces
+    from raftdjango.backends.sqlite3 import large_inserts as pieces
 
     account, stage = Account.objects.create(name=name), pieces.stage
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.opening import check_rights
+from raftdjango.node.startup import check_rights
 from tests.cluster.harness import PATIENCE_S, Cluster, wait_until
 
 NOBODY = 65534

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftdjango.writeset import LEVEL
+from raftdjango.entries import LEVEL
 from tests.cluster.harness import Cluster, Worker, wait_until
 from tests.cluster.sites import PATIENT
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.writeset import LEVEL
+from raftdjango.entries import LEVEL
 from tests.cluster.harness import ROOT, Cluster, Worker, wait_until
 from tests.cluster.test_faults import Writers, assert_there_once
 

@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 
 from raftcore.storage.wal import SEGMENT_BYTES
-from raftdjango.writeset import LEVEL
+from raftdjango.entries import LEVEL
 from tests.cluster.harness import PATIENCE_S, Cluster, wait_until
 
 MIB = 1024 * 1024

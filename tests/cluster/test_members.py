@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from raftdjango.status import Health, members
+from raftdjango.ops.status import Health, members
 from tests.cluster.harness import PATIENCE_S, Cluster, wait_until
 from tests.cluster.test_faults import Writers, assert_there_once
 

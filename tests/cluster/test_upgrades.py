@@ -55,7 +55,7 @@ def test_no_write_fails_during_an_upgrade(
     with (former / "tests/cluster/scripts.py").open("a") as scripts:
         scripts.write("from tests.cluster.upgrading import *\n")
     # On a busy machine a raftnode starts more slowly than workers of the first release expect.
-    with (former / "raftdjango/client/absence.py").open("a") as absence:
+    with (former / "raftdjango/client/node_down.py").open("a") as absence:
         absence.write("GRACE_S = 30.0\n")
     cluster.roots = dict.fromkeys(cluster.names, former)
     cluster.start()

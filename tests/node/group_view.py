@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftdjango.applier import Applied
-from raftdjango.node.consensus.applier_runner import AppliedBatch
-from raftdjango.node.writes.intake import NotAppended, Placement
-from raftdjango.node.writes.proposals import Proposals
-from raftdjango.writeset import Verdict, VerdictKind
+from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.node.proposals.leader import NotAppended, Placement
+from raftdjango.node.proposals.pending import Proposals
+from raftdjango.node.raft.applier_runner import AppliedBatch
 
 
 class GroupView:

@@ -7,8 +7,8 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftdjango.node.opening import OpenedGroup
-    from raftdjango.node.peers.port import PeerItem, Receiver
+    from raftdjango.node.startup import OpenedGroup
+    from raftdjango.node.transport.port import PeerItem, Receiver
 
 
 class MemoryNetwork:

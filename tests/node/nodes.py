@@ -13,14 +13,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Self
 
-from raftdjango.client import channel_pb2, proposal_ids
+from raftdjango.client import proposal_ids
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.node.process import RaftNode
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindInsert,
-    Claim,
     Command,
+    LockedRow,
     Pins,
     Statement,
     Table,
@@ -28,7 +27,9 @@ from raftdjango.writeset import (
     WriteSet,
     encode_command,
 )
-from raftdjango.writeset.claims import encode_claims
+from raftdjango.entries.locked_rows import encode_locked_rows
+from raftdjango.node.process import RaftNode
+from raftdjango.wire import worker_pb2
 from tests.node.network import MemoryNetwork
 
 GROUP = "default"
@@ -203,21 +204,23 @@ def lease_keys(
     client: SocketClient, count: int, *, timeout_s: float = PATIENCE_S, **options: Any
 ) -> range:
     """Ask for keys of notes, as workers of earlier releases do."""
-    lease = channel_pb2.LeaseKeys(table="note", count=count, **options)
-    keys = client._ask_read(channel_pb2.Request(lease_keys=lease), timeout_s).keys.range
+    lease = worker_pb2.LeaseKeys(table="note", count=count, **options)
+    keys = client._ask_read(worker_pb2.Request(lease_keys=lease), timeout_s).keys.range
     return range(keys.first, keys.first + keys.count)
 
 
-def asking(token: bytes, *keys: int, **options: Any) -> channel_pb2.TakeTurn:
+def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
     """A worker's request for these notes, or without keys for the write lock."""
     if keys:
-        usual: dict[str, Any] = {"rows": encode_claims(Claim("note", (), (key,)) for key in keys)}
+        usual: dict[str, Any] = {
+            "rows": encode_locked_rows(LockedRow("note", (), (key,)) for key in keys)
+        }
     else:
         usual = {"longest_ms": 600_000, "patience_ms": int(1000 * PATIENCE_S), "holder": "a test"}
-    return channel_pb2.TakeTurn(proposal_id=token, **usual | options)
+    return worker_pb2.LockRequest(proposal_id=token, **usual | options)
 
 
-def lock(client: SocketClient, token: bytes, *keys: int, **options: Any) -> channel_pb2.TurnState:
+def lock(client: SocketClient, token: bytes, *keys: int, **options: Any) -> worker_pb2.LockState:
     """Ask for notes or for the write lock, and stand in the queue until there is an answer."""
     take, deadline = asking(token, *keys, **options), time.monotonic() + PATIENCE_S
     while (state := client.lock(take, timeout_s=PATIENCE_S)).waiting:

@@ -9,8 +9,7 @@ from itertools import count
 import pytest
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import Applied, AppliedState, EnvironmentFault, Locked
-from raftdjango.node.consensus.applier_runner import ApplierRunner
+from raftdjango.applier import Applied, EnvironmentFault, Locked
 from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
     APPLY_BATCH_ENTRIES_MAX,
@@ -18,6 +17,8 @@ from raftdjango.node.limits import (
     APPLY_HERE_ENTRIES_MAX,
     APPLY_HERE_IN_A_ROW,
 )
+from raftdjango.node.raft.applier_runner import ApplierRunner
+from raftdjango.system_tables.schema import AppliedState
 from tests.node.loops import Clock, Loop
 from tests.node.nodes import PATIENCE_S, wait_until
 

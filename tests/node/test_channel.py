@@ -13,9 +13,9 @@ from unittest.mock import Mock
 import pytest
 import uvloop
 
-from raftdjango.client import channel_pb2
-from raftdjango.node.channel import server as channel_module
-from raftdjango.writeset import Barrier, VerdictKind, entry_pb2
+from raftdjango.entries import Barrier, VerdictKind, entry_pb2
+from raftdjango.node.worker_socket import server as channel_module
+from raftdjango.wire import worker_pb2
 from tests.node.nodes import (
     GROUP,
     PATIENCE_S,
@@ -26,7 +26,7 @@ from tests.node.nodes import (
     wait_until,
 )
 
-Refusal = channel_pb2.Refusal
+Refusal = worker_pb2.Refusal
 
 
 @pytest.fixture
@@ -52,20 +52,20 @@ class Raw:
     def __exit__(self, *exception: object) -> None:
         self.socket.close()
 
-    def send(self, request: channel_pb2.Request) -> None:
+    def send(self, request: worker_pb2.Request) -> None:
         data = request.SerializeToString()
         self.socket.sendall(len(data).to_bytes(4, "big") + data)
 
-    def hello(self, **changes) -> channel_pb2.Answer:
+    def hello(self, **changes) -> worker_pb2.Answer:
         hello = {"version": 1, "group": GROUP, "database": str(self.cluster.database("n1"))}
-        request = channel_pb2.Request(sequence=1)
-        request.hello.CopyFrom(channel_pb2.Hello(**{**hello, **changes}))
+        request = worker_pb2.Request(sequence=1)
+        request.hello.CopyFrom(worker_pb2.Hello(**{**hello, **changes}))
         self.send(request)
         return self.receive()
 
-    def receive(self) -> channel_pb2.Answer:
+    def receive(self) -> worker_pb2.Answer:
         size = int.from_bytes(self.read(4), "big")
-        return channel_pb2.Answer.FromString(self.read(size))
+        return worker_pb2.Answer.FromString(self.read(size))
 
     def read(self, size: int) -> bytes:
         data = b""
@@ -79,7 +79,7 @@ class Raw:
         return self.socket.recv(1) == b""
 
 
-def refused(answer: channel_pb2.Answer, reason: int) -> str:
+def refused(answer: worker_pb2.Answer, reason: int) -> str:
     assert answer.WhichOneof("body") == "refusal", answer
     assert answer.refusal.reason == reason
     return answer.refusal.message
@@ -155,7 +155,7 @@ def test_bytes_that_are_no_command_never_get_into_the_log(cluster, what):
     }
     with Raw(cluster) as raw:
         raw.hello()
-        request = channel_pb2.Request(sequence=2, timeout_ms=1000)
+        request = worker_pb2.Request(sequence=2, timeout_ms=1000)
         request.propose.proposal_id = ids.get(what, proposal_id)
         request.propose.command = commands.get(what, data)
         raw.send(request)
@@ -212,7 +212,7 @@ def test_commands_that_no_node_could_decode_never_get_into_the_log(cluster, spoi
     spoil(message)
     with Raw(cluster) as raw:
         raw.hello()
-        request = channel_pb2.Request(sequence=2, timeout_ms=1000)
+        request = worker_pb2.Request(sequence=2, timeout_ms=1000)
         request.propose.proposal_id = proposal_id
         request.propose.command = message.SerializeToString()
         raw.send(request)
@@ -227,7 +227,7 @@ def test_requests_in_pieces_and_in_one_packet_are_understood(cluster):
         raw.hello()
         data = b""
         for sequence in (2, 3, 4):
-            request = channel_pb2.Request(sequence=sequence, timeout_ms=30_000)
+            request = worker_pb2.Request(sequence=sequence, timeout_ms=30_000)
             request.refresh.SetInParent()
             body = request.SerializeToString()
             data += len(body).to_bytes(4, "big") + body
@@ -288,7 +288,7 @@ def test_a_worker_that_goes_away_leaves_its_proposal_behind(cluster):
     proposal_id, data = command(insert(version, 1, "orphan"), client=client)
     with Raw(cluster) as raw:
         raw.hello()
-        request = channel_pb2.Request(sequence=2, timeout_ms=10_000)
+        request = worker_pb2.Request(sequence=2, timeout_ms=10_000)
         request.propose.proposal_id = proposal_id
         request.propose.command = data
         raw.send(request)
@@ -296,7 +296,7 @@ def test_a_worker_that_goes_away_leaves_its_proposal_behind(cluster):
 
 
 def _status_request(sequence: int) -> bytes:
-    request = channel_pb2.Request(sequence=sequence)
+    request = worker_pb2.Request(sequence=sequence)
     request.get_status.SetInParent()
     data = request.SerializeToString()
     return len(data).to_bytes(4, "big") + data
@@ -350,7 +350,7 @@ def test_what_follows_a_large_frame_is_taken_after_it(cluster):
     )
     with Raw(cluster) as raw:
         raw.hello()
-        request = channel_pb2.Request(sequence=2, timeout_ms=10_000)
+        request = worker_pb2.Request(sequence=2, timeout_ms=10_000)
         request.propose.proposal_id = proposal_id
         request.propose.command = data
         large = request.SerializeToString()

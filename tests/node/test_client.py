@@ -12,11 +12,12 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.client import channel_pb2, idle
+from raftdjango.client import pool as idle
 from raftdjango.client.socket import Doubt, SocketClient
+from raftdjango.entries import Barrier, VerdictKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node.channel import frames
-from raftdjango.writeset import Barrier, VerdictKind, decode_command
+from raftdjango.node.worker_socket import frames
+from raftdjango.wire import worker_pb2
 from tests.node.nodes import (
     GROUP,
     PATIENCE_S,
@@ -96,8 +97,8 @@ def test_a_node_that_dies_with_the_proposal_leaves_doubt(cluster):
 
 def test_doubt_is_told_without_what_only_one_node_knows(cluster):
     """A node that has taken the proposal is gone, and its successor says that it wrote nothing."""
-    refusal = channel_pb2.Refusal(
-        reason=channel_pb2.Refusal.UNAVAILABLE, message="Nothing was written: no leader is known."
+    refusal = worker_pb2.Refusal(
+        reason=worker_pb2.Refusal.UNAVAILABLE, message="Nothing was written: no leader is known."
     )
     with pytest.raises(Doubt, match=r"^no leader is known\.$"):
         cluster.client("n1")._refused(refusal, doubtful=True)

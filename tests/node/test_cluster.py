@@ -10,9 +10,9 @@ import pytest
 from raftcore.protocol import gathering
 from raftcore.types import Role
 from raftdjango.client.uncertain import Uncertain
+from raftdjango.entries import LEVEL, VerdictKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
 from raftdjango.node.group import TELL_TICKS
-from raftdjango.writeset import LEVEL, VerdictKind, decode_command
 from tests.node.nodes import (
     GROUP,
     PATIENCE_S,

@@ -11,9 +11,10 @@ import pytest
 
 from raftcore.status import MemberStatus
 from raftcore.storage.wal import WriteAheadLog
-from raftdjango.node import group, levels, opening
-from raftdjango.node.consensus import compaction
-from raftdjango.writeset import VerdictKind
+from raftdjango.entries import VerdictKind
+from raftdjango.node import group, levels
+from raftdjango.node import startup as opening
+from raftdjango.node.raft import compaction
 from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
 
 SEGMENT_BYTES = 32 * 1024

@@ -14,10 +14,10 @@ import pytest
 
 from raftcore.types import Role
 from raftdjango.conf import Settings
-from raftdjango.node.copies import comparing
-from raftdjango.node.copies.comparing import Comparing, odd_tables
-from raftdjango.node.copies.doubt import COPIES_MAX, DAY_MS, database_replaced
-from raftdjango.node.peers.peer_pb2 import CopyPart
+from raftdjango.node.verify import compare as comparing
+from raftdjango.node.verify.compare import Comparing, odd_tables
+from raftdjango.node.verify.divergence_marker import COPIES_MAX, DAY_MS, database_replaced
+from raftdjango.wire.peer_pb2 import CopyPart
 
 SAME, OTHER = {"a": "1", "b": "2"}, {"a": "1", "b": "3"}
 

@@ -11,8 +11,8 @@ import pytest
 from raftcore.effects import Apply, Persist, ReadReady, RoleChanged, Send
 from raftcore.errors import InvariantViolation
 from raftcore.types import Entry, EntryKind, Role
-from raftdjango.node.consensus import group_commit
-from raftdjango.node.consensus.loop import Consensus
+from raftdjango.node.raft import group_commit
+from raftdjango.node.raft.loop import Consensus
 
 
 class Core:

@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from raftdjango.node.consensus import compaction
-from raftdjango.node.copies import giving, taking
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.peers.peer_pb2 import CopyPart
 from raftdjango.node.process import RaftNode
+from raftdjango.node.raft import compaction
+from raftdjango.node.snapshots import receive as taking
+from raftdjango.node.snapshots import send as giving
+from raftdjango.wire.peer_pb2 import CopyPart
 from tests.cluster.harness import free_ports
 from tests.node.nodes import GROUP, Cluster, make_table, wait_until
 from tests.node.test_compaction import Notes, assert_equal, first_index, small, wait_for_compaction

@@ -12,7 +12,6 @@ import pytest
 
 from raftcore.storage import MemoryLog
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import AppliedState
 from raftdjango.node import data_dir
 from raftdjango.node.data_dir import (
     DataDirLock,
@@ -22,8 +21,9 @@ from raftdjango.node.data_dir import (
     with_cluster,
     write_identity,
 )
-from raftdjango.node.database import check_file, check_state
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.startup_checks import check_file, check_state
+from raftdjango.system_tables.schema import AppliedState
 
 CLUSTER = b"c" * 16
 

@@ -13,10 +13,10 @@ import pytest
 
 from raftdjango.applier import EnvironmentFault
 from raftdjango.client.socket import SocketClient
+from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node import status as status_module
 from raftdjango.node.process import RaftNode
-from raftdjango.writeset import VerdictKind
 from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
 
 

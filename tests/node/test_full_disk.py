@@ -13,10 +13,12 @@ from typing import Any
 import pytest
 
 from raftcore.storage.disk import Disk
+from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node import group, opening, process, room
+from raftdjango.node import free_space as room
+from raftdjango.node import group, process
+from raftdjango.node import startup as opening
 from raftdjango.node.errors import StartRefused
-from raftdjango.writeset import VerdictKind
 from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
 
 MIB = 1 << 20

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.node.copies import given
-from raftdjango.node.copies.given import GivenFiles
-from raftdjango.node.peers.peer_pb2 import CopyPart
+from raftdjango.node.snapshots import uploaded as given
+from raftdjango.node.snapshots.uploaded import GivenFiles
+from raftdjango.wire.peer_pb2 import CopyPart
 
 DATA = bytes(range(250)) * 40
 DIGEST = hashlib.sha256(DATA).digest()

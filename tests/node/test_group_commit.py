@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftcore.types import Role
-from raftdjango.node.consensus import group_commit
-from raftdjango.node.consensus.group_commit import GroupCommit
+from raftdjango.node.raft import group_commit
+from raftdjango.node.raft.group_commit import GroupCommit
 
 
 class Leader:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.client import idle, proposal_ids
+from raftdjango.client import pool as idle
+from raftdjango.client import proposal_ids
 from raftdjango.client.socket import SocketClient
+from raftdjango.entries import LEVEL, VerdictKind
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.writeset import LEVEL, VerdictKind
 from tests.node.nodes import (
     GROUP,
     PATIENCE_S,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftcore import NotLeader, ProposalRefused
-from raftdjango.node.writes import intake as module
-from raftdjango.node.writes.intake import Intake, NotAppended
+from raftdjango.node.proposals import leader as module
+from raftdjango.node.proposals.leader import Intake, NotAppended
 
 
 class Core:

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from raftcore import Role, Status
 from raftcore.status import MemberStatus
-from raftdjango.node.consensus.leader_facts import LeaderFacts, facts_of, tell_members
-from raftdjango.node.peers.peer_pb2 import MemberFacts
+from raftdjango.node.raft.leader_facts import LeaderFacts, facts_of, tell_members
 from raftdjango.node.status import member_facts
+from raftdjango.wire.peer_pb2 import MemberFacts
 
 LEADER = Status(
     node_id="n1",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raftdjango.entries import LEVEL, RaiseLevel
 from raftdjango.node.levels import LATELY_S, Levels
-from raftdjango.writeset import LEVEL, RaiseLevel
 
 
 class Log:

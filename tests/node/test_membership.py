@@ -22,25 +22,25 @@ from raftcore.messages import Removed
 from raftcore.storage import WriteAheadLog
 from raftcore.types import Role
 from raftdjango.applier import Applier
+from raftdjango.entries import MEMBERS_LEVEL, Barrier, ChangeMember, HandOver, MemberRole, Restore
 from raftdjango.node import process
-from raftdjango.node.consensus.loop import monotonic_ms
-from raftdjango.node.copies import taking
-from raftdjango.node.copies.given import keep
-from raftdjango.node.copies.taking import Taking
 from raftdjango.node.data_dir import why_it_ended
-from raftdjango.node.earlier_workers import SHARED_FILE
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.group import Group
-from raftdjango.node.peers.peer_pb2 import CopyPart, Join
+from raftdjango.node.legacy_workers import SHARED_FILE
+from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.snapshots import receive as taking
+from raftdjango.node.snapshots.receive import Taking
+from raftdjango.node.snapshots.uploaded import keep
 from raftdjango.node.versions import versions
-from raftdjango.writeset import MEMBERS_LEVEL, Barrier, ChangeMember, HandOver, MemberRole, Restore
+from raftdjango.wire.peer_pb2 import CopyPart, Join
 from tests.api.machines import GROUP, Machines, free_urls, on_machines, until
 from tests.cluster.harness import applied_index, dump
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.writeset import Body
+    from raftdjango.entries import Body
 
 
 def status(machines: Machines, name: str) -> dict[str, Any]:
@@ -544,7 +544,7 @@ def test_other_versions_are_told(tmp_path: Path, caplog: pytest.LogCaptureFixtur
     async def scenario(machines: Machines) -> None:
         await formed(machines, "n1")
         old = {**versions(), "SQLite": "3.7.17", "raftdjango": "0.0.1"}
-        with mock.patch("raftdjango.node.copies.taking.versions", return_value=old):
+        with mock.patch("raftdjango.node.snapshots.receive.versions", return_value=old):
             await join(machines, "n2")
         assert "n2 has SQLite 3.7.17, and this machine" in caplog.text
         assert "before the next migration" in caplog.text

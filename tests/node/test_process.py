@@ -25,7 +25,7 @@ from django.db import OperationalError
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.writeset import VerdictKind
+from raftdjango.entries import VerdictKind
 from tests.cluster.harness import free_ports
 from tests.node.nodes import PATIENCE_S, command, insert, make_table, wait_until
 

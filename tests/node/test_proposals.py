@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.applier import Applied
-from raftdjango.node.writes import proposals as module
-from raftdjango.node.writes.intake import NotAppended
-from raftdjango.node.writes.proposals import Reason, Refusal
+from raftdjango.node.proposals import pending as module
+from raftdjango.node.proposals.leader import NotAppended
+from raftdjango.node.proposals.pending import Reason, Refusal
 from tests.node.group_view import GroupView
 
 

@@ -10,14 +10,14 @@ import pytest
 
 from raftcore.effects import ReadReady, ReadRefused
 from raftcore.messages import ReadIndex, ReadIndexResponse
+from raftdjango.entries import LEVEL
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.consensus.reads import DEAF_S, IndexReads
 from raftdjango.node.limits import REFRESHES_MAX
-from raftdjango.node.peers.batches import Assembly, cut, decode_batch, encode_batch
-from raftdjango.node.peers.links import CONTROL
-from raftdjango.node.peers.peer_pb2 import Batch
-from raftdjango.node.writes.proposals import Reason, Refusal
-from raftdjango.writeset import LEVEL
+from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.raft.reads import DEAF_S, IndexReads
+from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.transport.links import CONTROL
+from raftdjango.wire.peer_pb2 import Batch
 from tests.node.nodes import GROUP, PATIENCE_S, Cluster, make_table, wait_until
 from tests.node.test_cluster import followers, write
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.applier import Applied
-from raftdjango.node.consensus.reads import BarrierReads
-from raftdjango.node.writes.proposals import Reason, Refusal
-from raftdjango.writeset import Barrier, Verdict, VerdictKind, decode_command
+from raftdjango.entries import Barrier, Verdict, VerdictKind, decode_command
+from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.raft.reads import BarrierReads
 
 
 class Rounds:

@@ -11,14 +11,14 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.client import channel_pb2
 from raftdjango.client.stream import TIMEOUT_STEP_S, ConnectionLost, Stream
+from raftdjango.wire import worker_pb2
 
 PATIENCE_S = 20.0
 
 
 def frame(sequence: int, text: str = "") -> bytes:
-    answer = channel_pb2.Answer(sequence=sequence)
+    answer = worker_pb2.Answer(sequence=sequence)
     answer.status.json = text
     data = answer.SerializeToString()
     return len(data).to_bytes(4, "big") + data
@@ -40,7 +40,7 @@ class Node:
         with worker:
             while header := worker.recv(4, socket.MSG_WAITALL):
                 data = worker.recv(int.from_bytes(header, "big"), socket.MSG_WAITALL)
-                for piece in self.answers(channel_pb2.Request.FromString(data).sequence):
+                for piece in self.answers(worker_pb2.Request.FromString(data).sequence):
                     worker.sendall(piece)
 
     def close(self) -> None:
@@ -63,7 +63,7 @@ def stream(node: Node, tmp_path: Path) -> Iterator[Stream]:
 
 
 def ask(stream: Stream, wait_s: float = PATIENCE_S) -> str:
-    answer = stream.ask(channel_pb2.Request(), time.monotonic() + wait_s)
+    answer = stream.ask(worker_pb2.Request(), time.monotonic() + wait_s)
     return answer.status.json
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.writeset import Update, VerdictKind, WriteSet, row_digest
+from raftdjango.entries import Update, VerdictKind, WriteSet, row_digest
 from tests.node.nodes import NOTES, PATIENCE_S, Cluster, command, insert, make_table
 
 

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from raftdjango import status as cluster_status
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.ops import status as cluster_status
 
 LEADER_STATUS: dict[str, Any] = {
     "node": "n1",

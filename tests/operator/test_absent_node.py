@@ -12,17 +12,18 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.client import absence, channel_pb2
+from raftdjango.client import node_down as absence
 from raftdjango.client import socket as client_socket
-from raftdjango.client.absence import GRACE_S, RESTART_S
-from raftdjango.client.channel_pb2 import TakeTurn
+from raftdjango.client.node_down import GRACE_S, RESTART_S
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.stream import ConnectionLost
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.conf import Settings
+from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.data_dir import DataDirLock
-from raftdjango.writeset import Command, WriteSet, encode_command
+from raftdjango.wire import worker_pb2
+from raftdjango.wire.worker_pb2 import LockRequest
 
 TIMEOUT_S = 10 * GRACE_S
 
@@ -116,7 +117,7 @@ def test_a_block_waits_once(clock: Clock, settings: Settings) -> None:
     """Its request for a lock raises, so that the commit does not wait for a raftnode again."""
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
     with pytest.raises(ClusterUnavailable, match="no raftnode answers"):
-        client.lock(TakeTurn(proposal_id=b"id"), timeout_s=TIMEOUT_S)
+        client.lock(LockRequest(proposal_id=b"id"), timeout_s=TIMEOUT_S)
 
 
 def test_a_shorter_deadline_holds(clock: Clock, settings: Settings) -> None:
@@ -159,7 +160,7 @@ class Vanishing:
 
     is_ours = is_open = True
 
-    def ask(self, request: channel_pb2.Request, deadline: float) -> channel_pb2.Answer:
+    def ask(self, request: worker_pb2.Request, deadline: float) -> worker_pb2.Answer:
         raise ConnectionLost("gone")
 
     def close(self) -> None:

@@ -16,10 +16,11 @@ from django.db import models
 from django.test import override_settings
 from django.test.utils import isolate_apps
 
-from raftdjango import checks, conf, rights
+from raftdjango import checks, conf
+from raftdjango import file_permissions as rights
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
-from tests.files.databases import stock_database
+from tests.ops.databases import stock_database
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs/ref/checks.md"

@@ -15,11 +15,11 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from raftdjango import status as cluster_status
 from raftdjango.management.commands.raftctl import Command
 from raftdjango.management.tables import table
 from raftdjango.node.data_dir import DataDirLock
-from raftdjango.status import Health, ago, members
+from raftdjango.ops import status as cluster_status
+from raftdjango.ops.status import Health, ago, members
 from tests.operator.fakes import FOLLOWER_STATUS, LEADER_STATUS, TOLD_STATUS, raftnode_says
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")

@@ -15,10 +15,10 @@ from django.core.management import CommandError, call_command
 from django.test import Client, TestCase
 from django.urls import reverse
 
-from raftdjango import steering
-from raftdjango.writeset import ChangeMember, HandOver, MemberRole
-from tests.files.databases import cluster_database, rows
+from raftdjango.entries import ChangeMember, HandOver, MemberRole
+from raftdjango.ops import members as steering
 from tests.operator.fakes import LEADER_STATUS, raftnode_says
+from tests.ops.databases import cluster_database, rows
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 

@@ -13,7 +13,7 @@ from textwrap import dedent
 
 import pytest
 
-from raftdjango.backends.sqlite3 import creation
+from raftdjango.testing import creation
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PROJECT = {

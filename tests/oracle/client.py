@@ -17,14 +17,14 @@ from django.db import connection
 from django.test import override_settings
 
 from raftdjango import transaction
-from raftdjango.backends.sqlite3.transactions import pieces
+from raftdjango.backends.sqlite3 import large_inserts as pieces
+from raftdjango.client.own_writes import recording
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.consistency import last_write
-from raftdjango.consistency.recording import recording
+from raftdjango.entries import WriteSet, decode_command
 from raftdjango.exceptions import NotReplicable
 from raftdjango.models import Outcome
-from raftdjango.writeset import WriteSet, decode_command
 from tests.cluster.harness import PATIENCE_S
 from tests.oracle import schema
 from tests.oracle.faults import Faults

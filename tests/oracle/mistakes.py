@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftdjango.backends.sqlite3.transactions import commit, script
-from raftdjango.writeset import WriteSet
+from raftdjango.backends.sqlite3 import commit
+from raftdjango.backends.sqlite3 import history as script
+from raftdjango.entries import WriteSet
 
 
 def no_reads() -> None:

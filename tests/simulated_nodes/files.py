@@ -6,10 +6,10 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
+from raftdjango.entries import LEVEL, Restore
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.files.ordinary import make_ordinary
-from raftdjango.node.copies.given import GivenFiles
-from raftdjango.writeset import LEVEL, Restore
+from raftdjango.node.snapshots.uploaded import GivenFiles
+from raftdjango.ops.plain_sqlite import make_ordinary
 from tests.simulated_nodes.clockwork import PROCESS
 from tests.simulated_nodes.workers import Worker
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftdjango.client import channel_pb2
 from raftdjango.client.stream import ConnectionLost
-from raftdjango.node.channel.frames import take
+from raftdjango.node.worker_socket.frames import take
+from raftdjango.wire import worker_pb2
 from tests.simulated_nodes.clockwork import PROCESS, Event, the_loop
 
 
@@ -55,7 +55,7 @@ class LocalStream:
             raise ConnectionLost("no raftnode") from FileNotFoundError(str(path))
         self._channel = channel
         self._sequence = 0
-        self._answers: dict[int, channel_pb2.Answer] = {}
+        self._answers: dict[int, worker_pb2.Answer] = {}
         self._news = Event()
         self._closed = False
         self._session = channel._process.run(channel.open_session, self)
@@ -95,14 +95,14 @@ class LocalStream:
 
     def answer(self, answer) -> None:
         # By its bytes: what the node changes later must not change here.
-        self._answers[answer.sequence] = channel_pb2.Answer.FromString(answer.SerializeToString())
+        self._answers[answer.sequence] = worker_pb2.Answer.FromString(answer.SerializeToString())
         self._news.set()
 
     def refuse(self, sequence: int, reason, message: str) -> None:
-        answer = channel_pb2.Answer(sequence=sequence)
+        answer = worker_pb2.Answer(sequence=sequence)
         answer.refusal.reason = reason
         answer.refusal.message = message
         self.answer(answer)
 
     def malformed(self, sequence: int, message: str) -> None:
-        self.refuse(sequence, channel_pb2.Refusal.MALFORMED, message)
+        self.refuse(sequence, worker_pb2.Refusal.MALFORMED, message)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from raftdjango.conf import Settings
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.peers.peer_pb2 import Join
 from raftdjango.node.process import RaftNode
+from raftdjango.wire.peer_pb2 import Join
 from tests.simulated_nodes.clockwork import PowerOff, Process, the_loop
 from tests.storage.disks import PowerCut, PowerCutDisk
 

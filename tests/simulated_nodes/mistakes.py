@@ -98,7 +98,7 @@ MISTAKES = (
     ),
     Mistake(
         "an entry is applied although another write came after its snapshot",
-        "raftdjango/applier/changes.py",
+        "raftdjango/system_tables/changes.py",
         "return max([stored or 0, *pending.values()])",
         "return 0",
     ),

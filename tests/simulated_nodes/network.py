@@ -10,13 +10,13 @@ import contextlib
 import requests
 
 from raftdjango.api.views import JOIN_S
-from raftdjango.node.forming.decisions import PeerRefused
-from raftdjango.node.peers.batches import Assembly, cut, decode_batch, encode_batch
-from raftdjango.node.peers.calls import UNREACHABLE, CallRefused, Reply
-from raftdjango.node.peers.links import REPEATED_TURNS
-from raftdjango.node.peers.peer_pb2 import Batch, Join, Turn
+from raftdjango.node.bootstrap.decisions import PeerRefused
+from raftdjango.node.proposals.pending import Refusal
+from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.transport.calls import UNREACHABLE, CallRefused, Reply
+from raftdjango.node.transport.links import REPEATED_LOCK_MESSAGES
 from raftdjango.node.versions import versions
-from raftdjango.node.writes.proposals import Refusal
+from raftdjango.wire.peer_pb2 import Batch, Join, LockMessage
 from tests.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 
 LOST_S = 1.0
@@ -90,7 +90,9 @@ class SimulatedLink:
         """One connection keeps its order; a node has several.  Without faults, locks begin and end on one of them."""
         loop = the_loop()
         due_s = loop.now_s + network.delay_s()
-        has_locks = any(type(item) is Turn and item.kind not in REPEATED_TURNS for item in items)
+        has_locks = any(
+            type(item) is LockMessage and item.kind not in REPEATED_LOCK_MESSAGES for item in items
+        )
         if loop.rng.random() > OTHER_CONNECTION or (has_locks and not network.lossy):
             due_s = self._arrival_s = max(due_s, self._arrival_s)
         return due_s

@@ -19,9 +19,11 @@ import raftdjango.node
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
-from raftdjango.node import group, opening
-from raftdjango.node.copies import lines, taking
-from raftdjango.node.peers import transport
+from raftdjango.node import group
+from raftdjango.node import startup as opening
+from raftdjango.node.snapshots import receive as taking
+from raftdjango.node.transport import copy_client as lines
+from raftdjango.node.transport import transport
 from tests.simulated_nodes import clockwork
 from tests.simulated_nodes.clockwork import PROCESS, the_loop
 from tests.simulated_nodes.local_channel import LocalChannel, LocalStream

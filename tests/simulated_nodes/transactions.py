@@ -8,22 +8,22 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from raftdjango.applier.tables import STATE
 from raftdjango.client import LockedOut, proposal_ids
-from raftdjango.client.channel_pb2 import TakeTurn
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindInsert,
     BlindUpdate,
-    Claim,
+    LockedRow,
     Reads,
     Table,
     VerdictKind,
     Wanted,
     WriteSet,
 )
-from raftdjango.writeset.claims import encode_claims
+from raftdjango.entries.locked_rows import encode_locked_rows
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.system_tables.schema import STATE
+from raftdjango.wire.worker_pb2 import LockRequest
 from tests.simulated_nodes.clockwork import Violation, sleep
 from tests.simulated_nodes.machine import GROUP
 
@@ -88,7 +88,7 @@ class Transaction:
         before, cuts = world.promises.counted, machine.power_cuts
         # A leader that is deposed without knowing it may lack acknowledged writes.
         knows_leader = machine.serves and machine.node.groups[GROUP].term >= max(world.leaders)
-        take = TakeTurn(
+        take = LockRequest(
             proposal_id=self._token,
             longest_ms=2000,
             silence_ms=1000,
@@ -110,8 +110,8 @@ class Transaction:
 
     def _lock_rows(self, wanted: Wanted) -> bool:
         keys = self._rng.sample((1, 2), self._rng.randint(1, 2))
-        rows = encode_claims(Claim("counter", (), (key,)) for key in keys)
-        take = TakeTurn(proposal_id=self._token, rows=rows, wanted=wanted.value)
+        rows = encode_locked_rows(LockedRow("counter", (), (key,)) for key in keys)
+        take = LockRequest(proposal_id=self._token, rows=rows, wanted=wanted.value)
         state = self._client.lock(take, timeout_s=PATIENCE_S)
         for position, key in enumerate(keys if state.begun else ()):
             if position not in state.taken:

@@ -8,8 +8,7 @@ from contextlib import closing
 from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.client.socket import SocketClient
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindInsert,
     Command,
     InsertStaged,
@@ -20,7 +19,8 @@ from raftdjango.writeset import (
     encode_command,
     row_digest,
 )
-from raftdjango.writeset.parts import STAGED_LEVEL
+from raftdjango.entries.commands import STAGED_LEVEL
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from tests.node.nodes import lease_keys
 from tests.simulated_nodes.clockwork import Violation, sleep
 from tests.simulated_nodes.transactions import COUNTERS, NOTES, PATIENCE_S, Transaction

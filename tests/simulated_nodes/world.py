@@ -12,12 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node import group as group_module
-from raftdjango.node.consensus import applier_runner, compaction, log_writer
-from raftdjango.node.copies.given import GivenFiles
-from raftdjango.write_lock.leader import SILENCE_S
-from raftdjango.writeset import (
+from raftdjango.entries import (
     LEVEL,
     BlindInsert,
     ChangeMember,
@@ -26,8 +21,13 @@ from raftdjango.writeset import (
     Statement,
     VerdictKind,
     WriteSet,
-    tables_digest,
 )
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node import group as group_module
+from raftdjango.node.raft import applier_runner, compaction, log_writer
+from raftdjango.node.snapshots.uploaded import GivenFiles
+from raftdjango.sql.digests import tables_digest
+from raftdjango.write_lock.leader import SILENCE_S
 from tests.simulated_nodes import files
 from tests.simulated_nodes.clockwork import Event, Loop, Thread, Violation, sleep
 from tests.simulated_nodes.machine import COMPARE_S, Machine

@@ -48,7 +48,7 @@ class Element(Base):
     value = models.IntegerField()
 
 
-class Claim(Base):
+class LockedRow(Base):
     name = models.CharField(max_length=40, unique=True)
     owner = models.CharField(max_length=40)
 

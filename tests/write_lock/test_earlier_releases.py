@@ -12,15 +12,7 @@ import pytest
 
 from raftcore.messages import TimeoutNow
 from raftdjango.applier import Applied
-from raftdjango.client.channel_pb2 import LeaseKeys
-from raftdjango.node import earlier_workers
-from raftdjango.node.earlier_workers import KEYS_MAX, SHARED_FILE, SPARE_KEYS, Leases, applier_waits
-from raftdjango.node.handing_over import ask_to_lead, until
-from raftdjango.node.peers.peer_pb2 import Turn
-from raftdjango.node.writes.proposals import Reason, Refusal
-from raftdjango.write_lock.leader import GATHER_S, LIMIT_S
-from raftdjango.write_lock.node import WELCOME_S
-from raftdjango.writeset import (
+from raftdjango.entries import (
     MEMBERS_LEVEL,
     HandOver,
     KeyLease,
@@ -28,6 +20,14 @@ from raftdjango.writeset import (
     VerdictKind,
     decode_command,
 )
+from raftdjango.node import legacy_workers as earlier_workers
+from raftdjango.node.leadership_transfer import ask_to_lead, until
+from raftdjango.node.legacy_workers import KEYS_MAX, SHARED_FILE, SPARE_KEYS, Leases, applier_waits
+from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.wire.worker_pb2 import LeaseKeys
+from raftdjango.write_lock.leader import GATHER_S, LIMIT_S
+from raftdjango.write_lock.node import WELCOME_S
 from tests.node.nodes import PATIENCE_S
 from tests.write_lock.world import deleting
 
@@ -38,12 +38,12 @@ TURN = {"patience_ms": 0, "longest_ms": 0, "holder": ""}
 def make_earlier(world, name, last_kind):
     """Let the node neither say nor understand more than a release whose kinds end with this one."""
     fields = ["token", "kind", "index", "longest_ms"]
-    fields += ["rows", "request", "wanted", "taken"] * (last_kind > Turn.END)
+    fields += ["rows", "request", "wanted", "taken"] * (last_kind > LockMessage.END)
 
     def carry(sender, to, item):
-        if not isinstance(item, Turn) or name not in (sender, to):
+        if not isinstance(item, LockMessage) or name not in (sender, to):
             return item
-        known = Turn(**{field: getattr(item, field) for field in fields})
+        known = LockMessage(**{field: getattr(item, field) for field in fields})
         return known if item.kind <= last_kind else None
 
     world.carry = carry
@@ -92,7 +92,7 @@ def test_two_workers_that_have_rows_do_not_wait_for_each_others_commit(world, n2
     assert world.log == [b"one"]
 
 
-@pytest.mark.parametrize("last_kind", [Turn.END, Turn.LOST])
+@pytest.mark.parametrize("last_kind", [LockMessage.END, LockMessage.LOST])
 def test_an_earlier_node_stands_in_the_same_queue(world, n1, n2, n3, last_kind):
     make_earlier(world, "n2", last_kind)
     world.elect("n3")
@@ -107,7 +107,7 @@ def test_an_earlier_node_stands_in_the_same_queue(world, n1, n2, n3, last_kind):
     assert n3.has(b"last")
 
 
-@pytest.mark.parametrize("last_kind", [Turn.END, Turn.LOST])
+@pytest.mark.parametrize("last_kind", [LockMessage.END, LockMessage.LOST])
 def test_under_an_earlier_leader_a_worker_waits_and_then_makes_do_with_a_turn(world, n2, last_kind):
     make_earlier(world, "n3", last_kind)
     world.elect("n3")
@@ -132,7 +132,7 @@ def test_an_upgraded_voter_asks_to_lead():
 
 
 def test_against_the_first_release_it_campaigns_only_with_the_whole_log(world, n2, n3):
-    make_earlier(world, "n1", Turn.END)
+    make_earlier(world, "n1", LockMessage.END)
     n2.core, n2.level = SimpleNamespace(membership=SimpleNamespace(voters={"n2"})), 1
     n2.consensus, n2.applies = mock.Mock(), False
     n3.write(b"before")

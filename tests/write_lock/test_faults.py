@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from raftdjango.node.peers.peer_pb2 import Turn
+from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.leader import GATHER_S, SILENCE_S
 from raftdjango.write_lock.node import APPLIER_WAIT_S, REPEAT_S
 from tests.write_lock.world import SENT_BACK, Node, deleting
@@ -16,7 +16,7 @@ from tests.write_lock.world import SENT_BACK, Node, deleting
 @pytest.mark.parametrize("kind", ["TAKE", "WAITING", "HOLD", "GRANTED", "END"])
 def test_a_lost_message_only_delays(world, n2, n3, kind):
     n2.take(b"first")
-    to_lose = [Turn.Kind.Value(kind)]
+    to_lose = [LockMessage.Kind.Value(kind)]
 
     def carry(sender, to, item):
         return item if item.kind not in to_lose else to_lose.clear()
@@ -31,7 +31,7 @@ def test_a_lost_message_only_delays(world, n2, n3, kind):
 
 
 def test_a_request_that_was_overtaken_by_its_end_is_given_back(world, n2):
-    n2.send("n1", Turn(token=b"late", kind=Turn.TAKE, request=1, holder="a test"))
+    n2.send("n1", LockMessage(token=b"late", kind=LockMessage.TAKE, request=1, holder="a test"))
     world.settle()
     assert (world.keeper.granted, len(world.keeper)) == (1, 0)
 
@@ -49,7 +49,7 @@ def test_a_late_unlock_does_not_end_the_next_hold(world, n2):
 
 def test_a_node_that_believes_a_late_loss_gives_the_lock_back(world, n1, n2):
     n2.take(b"t")
-    n1.send("n2", Turn(token=b"t", kind=Turn.LOST))
+    n1.send("n2", LockMessage(token=b"t", kind=LockMessage.LOST))
     world.settle()
     assert (n2.locks.keep(b"t").begun, world.keeper.holder) == (False, None)
 
@@ -113,7 +113,7 @@ def test_a_holder_keeps_the_lock_under_a_new_leader(world, n2, n3, leader):
 
 def test_rows_stay_locked_under_a_new_leader(world, n1, n2, n3):
     n2.take(b"first", 1, 2)
-    n1.take(b"second", 1, 2, 3, wanted=Turn.SKIP)
+    n1.take(b"second", 1, 2, 3, wanted=LockMessage.SKIP)
     n3.take(b"third", 3)
     world.elect("n3", unaware="n2")
     n1.write(b"w", deleting(2))
@@ -174,7 +174,7 @@ def test_any_number_of_workers_may_wait_for_a_new_leader(world, n2, n3):
 
 
 def test_a_follower_grants_nothing(world, n2, n3):
-    n2.send("n3", Turn(token=b"t", kind=Turn.TAKE, request=1))
+    n2.send("n3", LockMessage(token=b"t", kind=LockMessage.TAKE, request=1))
     world.settle()
     assert len(n3.locks.keeper) == 0
 

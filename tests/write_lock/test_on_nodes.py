@@ -11,10 +11,11 @@ from contextlib import closing
 import pytest
 
 from raftdjango.client import LockedOut
+from raftdjango.entries import Command, encode_command
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node import group, handing_over
+from raftdjango.node import group
+from raftdjango.node import leadership_transfer as handing_over
 from raftdjango.write_lock import leader as keeper
-from raftdjango.writeset import Command, encode_command
 from tests.node.nodes import (
     GROUP,
     PATIENCE_S,

@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from raftdjango.node.peers.peer_pb2 import Turn
-from raftdjango.node.writes import forwards
+from raftdjango.entries import Barrier, KeyLease
+from raftdjango.node.proposals import forwarded as forwards
+from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock import leader, node
 from raftdjango.write_lock.leader import HELD_S, SILENCE_S
-from raftdjango.writeset import Barrier, KeyLease
 from tests.node.nodes import asking
 from tests.write_lock.world import SENT_BACK, deleting
 
@@ -171,8 +171,8 @@ def test_without_a_leader_a_worker_is_told_so_and_a_reader_at_once(world, n2):
 
 
 def test_a_worker_that_must_not_wait_is_refused(world, n2, n3):
-    assert n2.take(b"first", wanted=Turn.NOWAIT)
-    n3.take(b"second", wanted=Turn.NOWAIT)
+    assert n2.take(b"first", wanted=LockMessage.NOWAIT)
+    n3.take(b"second", wanted=LockMessage.NOWAIT)
     assert not n3.told[b"second"].begun
     assert len(world.keeper) == 1
 

@@ -8,12 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.write_lock.rows import Answer, RowLocks
-from raftdjango.writeset import (
+from raftdjango.entries import (
     Barrier,
     BlindUpdate,
-    Claim,
     Command,
+    LockedRow,
     Pins,
     Statement,
     Table,
@@ -21,10 +20,11 @@ from raftdjango.writeset import (
     WriteSet,
     encode_command,
 )
-from raftdjango.writeset.claims import Place, place_of
+from raftdjango.entries.locked_rows import Place, place_of
+from raftdjango.write_lock.rows import Answer, RowLocks
 
 NOTES = Table("note", ("id", "text"), (0,))
-A, B, C, D = (place_of(Claim("note", (), (key,))) for key in range(4))
+A, B, C, D = (place_of(LockedRow("note", (), (key,))) for key in range(4))
 GRANTED, WAITING, REFUSED = (Answer.GRANTED, ()), (Answer.WAITING, ()), (Answer.REFUSED, ())
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.node.peers.peer_pb2 import Turn
+from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock import leader, node
 from raftdjango.write_lock.leader import ROWS_LIMIT_S
 from raftdjango.write_lock.node import REPEAT_S
@@ -37,9 +37,9 @@ def test_the_next_holder_of_a_row_sees_the_writes_before_it(world, n2, n3):
 
 def test_nowait_and_skip_say_at_once_what_is_taken(n2, n3):
     n2.take(b"one", 1)
-    assert not n3.take(b"two", 3, 1, wanted=Turn.NOWAIT)
+    assert not n3.take(b"two", 3, 1, wanted=LockMessage.NOWAIT)
     assert (n3.told[b"two"].taken, b"two" in n3.locks) == ([1], False)
-    assert n3.take(b"two", 3, 1, wanted=Turn.SKIP)
+    assert n3.take(b"two", 3, 1, wanted=LockMessage.SKIP)
     assert n3.told[b"two"].taken == [1]
 
 
@@ -80,7 +80,7 @@ def test_rows_are_named_once_however_long_they_are_waited_for(world, n2, n3):
     said = []
     world.carry = lambda sender, to, item: said.append(item) or item
     world.pass_time(3)
-    assert {item.kind for item in said} == {Turn.HOLD, Turn.WAITING}
+    assert {item.kind for item in said} == {LockMessage.HOLD, LockMessage.WAITING}
 
 
 def test_a_holder_that_yields_keeps_its_rows(world, n2, n3):
@@ -88,7 +88,7 @@ def test_a_holder_that_yields_keeps_its_rows(world, n2, n3):
     n2.take(b"first", 1)
     n3.take(b"second")
     n2.end(b"first", keep_rows=True)
-    assert (n3.has(b"second"), n3.take(b"second", 1, wanted=Turn.NOWAIT)) == (True, False)
+    assert (n3.has(b"second"), n3.take(b"second", 1, wanted=LockMessage.NOWAIT)) == (True, False)
 
 
 def test_a_writer_of_a_locked_row_waits_without_the_write_lock(world, n2, n3):
@@ -128,18 +128,18 @@ def test_while_only_holders_lock_rows_they_need_no_answer(world, n2):
 def test_a_holder_is_not_given_a_row_that_another_has_locked_since_its_grant(world, n3, name):
     holder = world.nodes[name]
     holder.take(b"holder")
-    assert n3.take(b"other", 1, wanted=Turn.SKIP)
-    holder.take(b"holder", 1, 2, wanted=Turn.SKIP)
+    assert n3.take(b"other", 1, wanted=LockMessage.SKIP)
+    holder.take(b"holder", 1, 2, wanted=LockMessage.SKIP)
     assert (n3.told[b"other"].taken, holder.told[b"holder"].taken) == ([], [0])
     assert not holder.locks.keep(b"holder").wanted
 
 
-@pytest.mark.parametrize("lost", [None, Turn.WANTED, Turn.READY])
+@pytest.mark.parametrize("lost", [None, LockMessage.WANTED, LockMessage.READY])
 def test_no_other_is_given_a_row_of_which_the_holders_word_is_on_its_way(world, n2, n3, lost):
     n2.take(b"holder")
     n2.told.clear()
-    n3.ask(asking(b"other", 1, wanted=Turn.SKIP))
-    n2.ask(asking(b"holder", 1, wanted=Turn.SKIP))
+    n3.ask(asking(b"other", 1, wanted=LockMessage.SKIP))
+    n2.ask(asking(b"holder", 1, wanted=LockMessage.SKIP))
     world.carry = lambda sender, to, item: None if item.kind == lost else item
     world.settle()
     world.silence()

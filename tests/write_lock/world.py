@@ -9,17 +9,17 @@ from typing import Any
 from raftcore import NotLeader
 from raftcore.types import Role
 from raftdjango.applier import Applied
-from raftdjango.client.channel_pb2 import TakeTurn, TurnState
-from raftdjango.node.consensus.applier_runner import AppliedBatch
+from raftdjango.entries import BlindDelete, Command, WriteSet, decode_command, encode_command
 from raftdjango.node.group import Group
-from raftdjango.node.peers.peer_pb2 import Turn
-from raftdjango.node.peers.port import Forward
-from raftdjango.node.writes.forwards import Forwards
-from raftdjango.node.writes.intake import Intake
-from raftdjango.node.writes.proposals import SWEEP_S, Proposals, Reason, Refusal
+from raftdjango.node.proposals.forwarded import Forwards
+from raftdjango.node.proposals.leader import Intake
+from raftdjango.node.proposals.pending import SWEEP_S, Proposals, Reason, Refusal
+from raftdjango.node.raft.applier_runner import AppliedBatch
+from raftdjango.node.transport.port import Forward
+from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.wire.worker_pb2 import LockRequest, LockState
 from raftdjango.write_lock.leader import LockKeeper
 from raftdjango.write_lock.node import Locks
-from raftdjango.writeset import BlindDelete, Command, WriteSet, decode_command, encode_command
 from tests.node.nodes import NOTES, asking
 
 SENT_BACK = Reason.LOCKED
@@ -91,13 +91,13 @@ class Node:
         self.has_caught_up = self.applies = True
         self.process = ""
         """The process that keeps the applier waiting."""
-        self.told: dict[bytes, TurnState] = {}
+        self.told: dict[bytes, LockState] = {}
         """The last answer to each transaction, unless that said to go on waiting."""
         self.why: dict[bytes, str] = {}
         """What each transaction was last told that it waits for."""
         self.ends: dict[bytes, int | Reason] = {}
         """The index of each proposal, or why it has none."""
-        self._again: list[TakeTurn] = []
+        self._again: list[LockRequest] = []
         self.transport = self.consensus = self
         self.locks = Locks(self, election_timeout_s=1.0)
         self.forwards = Forwards(self)
@@ -120,8 +120,8 @@ class Node:
         self.world.settle()
         return self.has(token)
 
-    def ask(self, take: TakeTurn, timeout_s: float = 60.0) -> None:
-        def told(state: TurnState) -> None:
+    def ask(self, take: LockRequest, timeout_s: float = 60.0) -> None:
+        def told(state: LockState) -> None:
             assert take.proposal_id not in self.told, "told twice"
             if state.waiting:
                 self.why[take.proposal_id] = state.why
@@ -165,7 +165,7 @@ class Node:
         self.proposals.on_leader()
 
     def receive(self, sender: str, item: Any) -> None:
-        if isinstance(item, Turn):
+        if isinstance(item, LockMessage):
             self.locks.on_turn(sender, item)
         elif isinstance(item, Forward):
             self.forwards.take(sender, item)
@@ -210,8 +210,8 @@ class Node:
         pass
 
     def send(self, to: str, item: Any) -> None:
-        if isinstance(item, Turn):  # The sender may change its own later.
-            item = Turn.FromString(item.SerializeToString())
+        if isinstance(item, LockMessage):  # The sender may change its own later.
+            item = LockMessage.FromString(item.SerializeToString())
         self.world.mail.append((self.node_id, to, item))
 
     queue = send

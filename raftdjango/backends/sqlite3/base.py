@@ -17,23 +17,23 @@ from django.db.backends.sqlite3 import base as sqlite3
 from django.db.backends.utils import debug_transaction
 
 from raftdjango.backends.sqlite3 import forking
-from raftdjango.backends.sqlite3.chunks import (
+from raftdjango.backends.sqlite3.client import DatabaseClient
+from raftdjango.backends.sqlite3.connection import LockedConnection
+from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
+from raftdjango.backends.sqlite3.features import DatabaseFeatures
+from raftdjango.backends.sqlite3.iterator import (
     ChunkedCursor,
     ChunkPool,
     ReadOnlyConnection,
     SpillingCursor,
 )
-from raftdjango.backends.sqlite3.client import DatabaseClient
-from raftdjango.backends.sqlite3.creation import DatabaseCreation
-from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
-from raftdjango.backends.sqlite3.features import DatabaseFeatures
 from raftdjango.backends.sqlite3.operations import DatabaseOperations
 from raftdjango.backends.sqlite3.replication import Replication
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
-from raftdjango.backends.sqlite3.statements.classify import Kind, classify
-from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
 from raftdjango.client import check_installed
 from raftdjango.conf import missing_folder
+from raftdjango.sql.classify import Kind, classify
+from raftdjango.testing.creation import DatabaseCreation
 
 T = TypeVar("T", bound=LockedConnection)
 

@@ -20,9 +20,9 @@ from django.db.models.sql import Query, compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
 from django.utils.functional import cached_property
 
-from raftdjango.backends.sqlite3.statements.for_update import SQLCompiler
-from raftdjango.backends.sqlite3.transactions.keys import ToldKeys
-from raftdjango.writeset.pinning import builtin
+from raftdjango.backends.sqlite3.keys import ToldKeys
+from raftdjango.backends.sqlite3.row_locks import SQLCompiler
+from raftdjango.sql.pinning import builtin
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

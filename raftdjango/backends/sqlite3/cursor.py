@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from raftdjango.backends.sqlite3.transactions.script import Result
+from raftdjango.backends.sqlite3.history import Result
 from raftdjango.exceptions import NotReplicable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from typing import Self
 
-    from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
-    from raftdjango.backends.sqlite3.transactions.script import Answer
-    from raftdjango.backends.sqlite3.transactions.transaction import Transaction
+    from raftdjango.backends.sqlite3.connection import LockedConnection
+    from raftdjango.backends.sqlite3.history import Answer
+    from raftdjango.backends.sqlite3.transaction import Transaction
 
 _STORED = frozenset({type(None), int, float, str, bytes})
 

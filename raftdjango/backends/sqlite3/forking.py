@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import OperationalError
 
-from raftdjango.backends.sqlite3.chunks import ChunkPool
+from raftdjango.backends.sqlite3.iterator import ChunkPool
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
-    from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
+    from raftdjango.backends.sqlite3.connection import LockedConnection
 
 _wrappers: weakref.WeakSet[ReplicatedDatabaseWrapperMixin] = weakref.WeakSet()
 _left: dict[str, list[LockedConnection]] = {}

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import operations as sqlite3
 
-from raftdjango.backends.sqlite3.statements.blind import read_insert, size_of
+from raftdjango.backends.sqlite3.blind.by_key import read_insert, size_of
 from raftdjango.exceptions import TransactionTooLarge
 
 if TYPE_CHECKING:

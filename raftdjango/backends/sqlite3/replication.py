@@ -8,23 +8,23 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.backends.utils import strip_quotes
 
+from raftdjango.backends.sqlite3 import modes
 from raftdjango.backends.sqlite3.capture.triggers import Capture
-from raftdjango.backends.sqlite3.reads.freshness import Freshness
-from raftdjango.backends.sqlite3.transactions import modes
-from raftdjango.backends.sqlite3.transactions.nested import Nested
-from raftdjango.backends.sqlite3.transactions.transaction import Transaction
+from raftdjango.backends.sqlite3.freshness import Freshness
+from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.client import connect
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import NotReplicable
+from raftdjango.testing.testcase import Nested
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.backends.sqlite3.base import DatabaseWrapper
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
-    from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
+    from raftdjango.backends.sqlite3.connection import LockedConnection
     from raftdjango.client import NodeClient
-    from raftdjango.writeset import WriteSet
+    from raftdjango.entries import WriteSet
 
 
 class Replication:

@@ -15,15 +15,15 @@ from django.core.management.base import CommandError
 from django.core.management.commands import migrate
 from django.db import connections
 
-from raftdjango.backends.sqlite3.transactions.migration_lock import migration_lock
+from raftdjango.backends.sqlite3.migration_lock import migration_lock
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import missing_folder
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
+    from raftdjango.backends.sqlite3.migration_lock import HeldLock
     from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.backends.sqlite3.transactions.migration_lock import HeldLock
 
 
 ATTEMPTS = 3

@@ -14,13 +14,13 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS
 from django.template.defaultfilters import filesizeformat
 
-from raftdjango import status as cluster_status
-from raftdjango import steering
 from raftdjango.conf import ENGINE, group_of, replicated_aliases
 from raftdjango.exceptions import ReplicationError
-from raftdjango.management.files import FileVerbs, add_file_verbs
+from raftdjango.management.file_verbs import FileVerbs, add_file_verbs
 from raftdjango.management.tables import table
-from raftdjango.status import Health
+from raftdjango.ops import members as steering
+from raftdjango.ops import status as cluster_status
+from raftdjango.ops.status import Health
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,7 +32,7 @@ STEERING = {
     "promote": "give an observer a vote",
     "transfer": "have a member lead",
 }
-"""Verbs of `raftdjango.steering`, and what they do."""
+"""Verbs of `raftdjango.ops.members`, and what they do."""
 GOES_ON = "Interrupted. What was begun may still be done. To see it: manage.py raftctl status."
 INTERRUPTED = {
     **dict.fromkeys(("status", "members", "backup", "verify"), "Interrupted. Nothing was changed."),

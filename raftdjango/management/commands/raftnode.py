@@ -122,8 +122,8 @@ def _run(
 ) -> str:
     """Run a node on a loop of its own; why it failed, or an empty string."""
     # Imported here: only a raftnode needs a server and an event loop.
-    from raftdjango.node.peers.peer_pb2 import Join
     from raftdjango.node.process import RaftNode
+    from raftdjango.wire.peer_pb2 import Join
 
     joining = Join(url=settings.url, observer=observer) if join else None
 

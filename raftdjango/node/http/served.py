@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from raftdjango.conf import Settings
-    from raftdjango.node.copies.giving import Copies
     from raftdjango.node.membership import Membership
-    from raftdjango.node.peers.transport import Transport
+    from raftdjango.node.snapshots.send import Copies
+    from raftdjango.node.transport.transport import Transport
 
 REQUEST_KEY = "raftdjango.server"
 """Where a request's META holds the `Server`."""

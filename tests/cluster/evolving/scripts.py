@@ -13,8 +13,8 @@ from django.core.management import call_command
 from django.db import connection, migrations, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3.transactions import migration_lock
-from raftdjango.writeset import WriteSet, decode_command
+from raftdjango.backends.sqlite3 import migration_lock
+from raftdjango.entries import WriteSet, decode_command
 from tests.cluster.evolving.models import Book
 from tests.cluster.scripts import *  # noqa: F403
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftdjango.backends.sqlite3 import creation
 from raftdjango.backends.sqlite3.capture.tables import quote
+from raftdjango.testing import creation
 
 
 class LiveCreation(creation.DatabaseCreation):

@@ -16,7 +16,7 @@ from django.test.testcases import _AssertNumQueriesContext
 
 from raftdjango.client import Outcome, use_client
 from raftdjango.client.socket import SocketClient
-from raftdjango.writeset import (
+from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,

@@ -10,7 +10,7 @@ from django.db import transaction
 
 from tests.workloads.history import Operation, Outcome
 from tests.workloads.kinds.base import Client, Findings, Workload
-from tests.workloads.models import Claim
+from tests.workloads.models import LockedRow
 
 
 class UniqueNames(Workload):
@@ -21,25 +21,25 @@ class UniqueNames(Workload):
 
     def choose(self, client: Client) -> tuple[str, Any]:
         """Clients meet on the next two names, however long they wait for the write lock."""
-        name = str(Claim.objects.count() + client.rng.randrange(2))
+        name = str(LockedRow.objects.count() + client.rng.randrange(2))
         owner = f"{client.name}/{client.unique()}"
         return client.rng.choice(["create", "create in a block", "get or create"]), [name, owner]
 
     def perform(self, client: Client, action: str, argument: Any) -> Any:
         name, owner = argument
         if action == "get or create":
-            claim, created = Claim.objects.get_or_create(name=name, defaults={"owner": owner})
+            claim, created = LockedRow.objects.get_or_create(name=name, defaults={"owner": owner})
             return [claim.owner, created]
         if action == "create":
-            Claim.objects.create(name=name, owner=owner)
+            LockedRow.objects.create(name=name, owner=owner)
         else:
             with transaction.atomic():
                 client.dawdle()
-                Claim.objects.create(name=name, owner=owner)
+                LockedRow.objects.create(name=name, owner=owner)
         return [owner, True]
 
     def final(self) -> Any:
-        return list(Claim.objects.values_list("name", "owner"))
+        return list(LockedRow.objects.values_list("name", "owner"))
 
     def judge(self, operations: Sequence[Operation], final: Any) -> Findings:
         owners: dict[str, list[str]] = defaultdict(list)

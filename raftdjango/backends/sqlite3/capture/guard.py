@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.backends.sqlite3.capture import pragmas
 from raftdjango.backends.sqlite3.capture.project_triggers import ProjectTriggers
 from raftdjango.exceptions import NotReplicable
-from raftdjango.writeset.virtual_tables import MODULES
+from raftdjango.sql.virtual_tables import MODULES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

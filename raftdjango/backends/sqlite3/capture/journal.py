@@ -24,11 +24,10 @@ from raftdjango.backends.sqlite3.capture.triggers import (
     STATEMENT,
 )
 from raftdjango.backends.sqlite3.capture.update_notes import gathered
-from raftdjango.exceptions import NotReplicable
-from raftdjango.writeset import (
-    Claim,
+from raftdjango.entries import (
     Delete,
     Insert,
+    LockedRow,
     Operation,
     Pins,
     Row,
@@ -40,8 +39,9 @@ from raftdjango.writeset import (
     row_digest,
     unpack_row,
 )
-from raftdjango.writeset.raw_text import RawText
-from raftdjango.writeset.row_statements import row_statement
+from raftdjango.exceptions import NotReplicable
+from raftdjango.sql.raw_text import RawText
+from raftdjango.sql.row_statements import row_statement
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
@@ -90,10 +90,10 @@ def operations(journal: Journal) -> Iterator[Operation]:
         old, conflict = (), None
 
 
-def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[Claim]:
+def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[LockedRow]:
     """The rows of these tables that were updated or deleted after so many entries of the journal."""
     return [
-        Claim(table.name, (), table.key_of(values))
+        LockedRow(table.name, (), table.key_of(values))
         for number, op, values in capture.entries(after)
         if op in {OLD, DELETED} and (table := capture.specs[number or 0].table).name in tables
         if RawText not in map(type, table.key_of(values))

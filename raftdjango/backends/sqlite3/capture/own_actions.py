@@ -18,13 +18,13 @@ from raftdjango.backends.sqlite3.capture.triggers import (
     OLD,
     STATEMENT,
 )
-from raftdjango.writeset import row_digest
+from raftdjango.entries import row_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
-    from raftdjango.writeset import Row, Table
+    from raftdjango.entries import Row, Table
 
     JournalRow = tuple[int | None, str, Row]
     Identity = tuple[str, Row]

@@ -18,14 +18,14 @@ from itertools import islice, pairwise
 from typing import TYPE_CHECKING
 
 from raftdjango.exceptions import NotReplicable
-from raftdjango.writeset.pinning import DRAWN_FUNCTIONS, tokens, unpinnable
-from raftdjango.writeset.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.sql.pinning import DRAWN_FUNCTIONS, tokens, unpinnable
+from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from collections.abc import Set as AbstractSet
 
-    from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
+    from raftdjango.backends.sqlite3.connection import LockedConnection
 
 
 LEVEL = 2

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, watched_names
+from raftdjango.entries import Table
 from raftdjango.exceptions import NotReplicable
-from raftdjango.writeset import Table
-from raftdjango.writeset.pinning import has_word
+from raftdjango.sql.pinning import has_word
 
 if TYPE_CHECKING:
     import sqlite3

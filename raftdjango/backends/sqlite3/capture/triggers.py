@@ -25,17 +25,17 @@ from raftdjango.backends.sqlite3.capture.project_triggers import (
 )
 from raftdjango.backends.sqlite3.capture.tables import TableSpec, quote, read_spec
 from raftdjango.exceptions import NotReplicable
-from raftdjango.writeset.pinning import Pinning
-from raftdjango.writeset.raw_text import read_any_text
-from raftdjango.writeset.row_statements import foreign_keys_hold
+from raftdjango.sql.pinning import Pinning
+from raftdjango.sql.raw_text import read_any_text
+from raftdjango.sql.row_statements import foreign_keys_hold
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.backends.sqlite3.statements.blind import Quoted
-    from raftdjango.backends.sqlite3.transactions.local import Snapshot
-    from raftdjango.backends.sqlite3.transactions.locked import LockedConnection
-    from raftdjango.writeset import Row, Value
+    from raftdjango.backends.sqlite3.blind.by_key import Quoted
+    from raftdjango.backends.sqlite3.connection import LockedConnection
+    from raftdjango.backends.sqlite3.local_transaction import Snapshot
+    from raftdjango.entries import Row, Value
 
 PARENT = "raftdjango_journal_parent"
 TRIGGER_PREFIX = "raftdjango_capture_"

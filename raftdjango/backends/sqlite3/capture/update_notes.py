@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.capture.own_actions import JournalRow
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
-    from raftdjango.writeset import Row
+    from raftdjango.entries import Row
 
 
 def gathered(rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]) -> Sequence[JournalRow]:

@@ -1,0 +1,1 @@
+"""Recognises writes whose effect is known without executing them."""

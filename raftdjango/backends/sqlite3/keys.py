@@ -1,0 +1,145 @@
+"""Automatic keys are SQLite's own.  This module keeps them for a transaction that yields the write lock.
+
+SQLite counts on from the largest key that a table has had.  So the next holder would be told the keys that this
+one was told.  To prevent that, a transaction that yields reserves them by a `KeyLease`, and every holder counts
+on from behind the leases.  In its replay it gives its keys as parameters: see `Keys.pin`.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from django.db import OperationalError
+
+from raftdjango.client import proposal_ids
+from raftdjango.entries import Command, Insert, KeyLease, VerdictKind, encode_command
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from raftdjango.backends.sqlite3.capture.triggers import Capture
+    from raftdjango.backends.sqlite3.history import Step
+    from raftdjango.client import NodeClient
+    from raftdjango.entries import Operation
+
+RESERVE_S = 5.0
+"""How long a transaction waits for a lease.  Without one it only risks a conflict."""
+_COUNTERS = "SELECT name, max(CAST(seq AS INTEGER)) FROM main.sqlite_sequence GROUP BY name"
+_LEASED = "SELECT table_name, next_key - 1 FROM main.raftdjango_key"
+
+
+class ToldKeys(NamedTuple):
+    """The keys that one of Django's INSERTs has returned."""
+
+    sql: str
+    table: str
+    by_place: Iterable[tuple[int, int]]
+    """Each key, behind the place of the parameter that was NULL for it."""
+
+
+class Keys:
+    """The automatic keys of one transaction.  All dictionaries are by table."""
+
+    def __init__(self, capture: Capture) -> None:
+        self._capture = capture
+        self._counted_from: dict[str, int] = {}
+        """SQLite's counter when the local transaction began."""
+        self._taken: dict[str, int] = {}
+        """The largest key that was used or leased then."""
+        self._counted: dict[str, int] = {}
+        """SQLite's counter when it ended, if that was larger."""
+        self._used: dict[str, int] = {}
+        """The largest key that this transaction has used."""
+        self._told: dict[str, int] = {}
+        """The first key that its code knows and that is not reserved."""
+        self._reserved: dict[str, range] = {}
+
+    def count_behind_leases(self) -> str | None:
+        """Raise SQLite's counters in the new local transaction; name a table whose told keys others have taken."""
+        connection, counters = self._capture.connection, self._counters()
+        self._taken, self._used = dict(counters), {}
+        for table, leased in connection.rows(_LEASED):
+            self._taken[table] = max(leased, counters.get(table, 0))
+            own = self._reserved.get(table, range(0))
+            # If its own lease is the last, SQLite chooses the same keys again, also for raw SQL.
+            last = own.start - 1 if leased in own else leased
+            if last > counters.get(table, 0):
+                with self._capture.guard.unlocked():
+                    connection.rows("DELETE FROM main.sqlite_sequence WHERE name = ?", (table,))
+                    connection.rows("INSERT INTO main.sqlite_sequence VALUES (?, ?)", (table, last))
+                counters[table] = last
+        self._counted_from = counters
+        return next((t for t, key in self._told.items() if key <= self._taken.get(t, 0)), None)
+
+    def pin(self, told: ToldKeys, step: Step) -> Step:
+        """The INSERT as a replay executes it: with the keys that SQLite has chosen in place of NULL."""
+        table, params = told.table, list(step.params)
+        counted_from, taken = self._counted_from.get(table, 0), self._taken.get(table, 0)
+        for place, key in told.by_place:
+            # An upsert also tells the keys of rows that were there.
+            if params[place : place + 1] == [None] and key > counted_from:
+                params[place] = key
+                if key > taken:
+                    self._told.setdefault(table, key)
+                    self._used[table] = max(key, self._used.get(table, 0))
+        return replace(step, params=tuple(params))
+
+    def note_used(self) -> None:
+        """Read how far SQLite has counted, before the local transaction is rolled back."""
+        self._counted = {
+            t: last for t, last in self._counters().items() if last > self._taken.get(t, 0)
+        }
+        for table, last in self._counted.items():
+            self._used[table] = max(last, self._used.get(table, 0))
+
+    def reserve_ignored(
+        self, client: NodeClient, token: bytes, operations: Sequence[Operation]
+    ) -> None:
+        """Before the commit: lease the keys that SQLite has spent on ignored rows, which no entry carries."""
+        unseen = dict(self._counted)
+        for each in reversed(operations if unseen else ()):
+            if type(each) is Insert and (unseen.get(each.table.name),) == each.table.key_of(
+                each.row
+            ):
+                del unseen[each.table.name]
+                if not unseen:
+                    break
+        if unseen:
+            self._used = unseen
+            self.reserve(client, token)
+
+    def reserve(self, client: NodeClient, token: bytes) -> bool:
+        """Lease the used keys while the transaction has the write lock; return whether it has them all."""
+        used, self._used = self._used, {}
+        has_all = True
+        for table, last in used.items():
+            first, verdict = self._taken.get(table, 0) + 1, None
+            with suppress(OperationalError):
+                expires_at_ms = client.cluster_time_ms() + int(2000 * RESERVE_S)
+                lease = KeyLease(table, last + 1 - first)
+                command = Command(token + proposal_ids.next(), expires_at_ms, lease)
+                encoded = encode_command(command)
+                verdict = client.propose(command.proposal_id, encoded, timeout_s=RESERVE_S).verdict
+            if verdict is None:
+                return False
+            if verdict.kind is not VerdictKind.APPLIED or verdict.first_key > self._told.get(
+                table, first
+            ):
+                has_all = False
+                continue
+            self._told.pop(table, None)
+            own = self._reserved.setdefault(table, range(first, first))
+            if own.stop == first:
+                self._reserved[table] = range(own.start, last + 1)
+        return has_all
+
+    def _counters(self) -> dict[str, int]:
+        try:
+            return {name: last or 0 for name, last in self._capture.connection.rows(_COUNTERS)}
+        except sqlite3.OperationalError as error:
+            if "no such table" not in str(error):
+                raise
+            return {}  # No table has had AUTOINCREMENT yet.

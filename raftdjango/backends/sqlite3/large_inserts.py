@@ -1,0 +1,161 @@
+"""Large inserts travel in pieces, ahead of their write-set, so that other writes get in between.
+
+Each piece is an entry that stages rows on every node (`applier/staging.py`).  The write-set then names the
+pieces, and SQLite copies their rows into the table: all or none, as ever.  Afterwards the worker has the
+pieces deleted.
+
+Only a transaction that has read nothing and only inserts travels so, since only constraints decide whether it
+still holds.  It reserves its keys and gives the write lock back before it sends the first piece.
+"""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from django.db import DatabaseError
+
+from raftdjango.backends.sqlite3.blind.by_key import read_insert, size_of
+from raftdjango.backends.sqlite3.capture.journal import operations
+from raftdjango.backends.sqlite3.commit import encode, propose
+from raftdjango.client import LockedOut, proposal_ids
+from raftdjango.conf import get_settings
+from raftdjango.entries import (
+    Command,
+    Insert,
+    InsertStaged,
+    Stage,
+    Unstage,
+    VerdictKind,
+    WriteSet,
+    encode_command,
+    pack_row,
+)
+from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_LEVEL
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from raftdjango.sql.classify import Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftdjango.backends.sqlite3.capture.triggers import Journal
+    from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.backends.sqlite3.transaction import Block
+    from raftdjango.client import NodeClient
+    from raftdjango.entries import Operation, Row, Verdict
+
+PIECE_BYTES, PIECE_ROWS = 2 * 1024 * 1024, 10_000
+"""A piece ends with the row that reaches one of these."""
+PIECES_MIN = 3
+"""Rows that would make fewer travel in the write-set: staging writes each row twice."""
+UNSTAGED_AT_ONCE = 3
+"""Pieces.  Deleting them is quicker than storing them."""
+UNSTAGE_S = 5.0
+"""How long a worker waits for them to be deleted.  The applier prunes what is left."""
+
+
+def is_large(rows: int, size: int) -> bool:
+    """Whether so many rows, of `size` bytes together, may make enough pieces."""
+    return rows >= PIECES_MIN and max(rows / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
+
+
+def fits(replication: Replication, block: Block, journal: Journal) -> bool:
+    """Whether the transaction is large, has read nothing, and only inserts."""
+    rows = len(journal.entries)
+    if rows < PIECES_MIN or block.was_in_pieces or replication.fence:
+        return False  # A migration's lock may run out between the pieces.
+    statements = [block.alone] if block.alone else block.script.steps
+    inserts = [each for each in statements if each.kind not in {Kind.SAVEPOINT, Kind.RELEASE}]
+    size = 0
+    for each in inserts:
+        insert = read_insert(each.sql) if type(each.params) is tuple else None
+        spec = None if insert is None else replication.spec(insert.table)
+        if insert is None or spec is None or spec.resolves_conflicts:
+            return False
+        if spec.name.lower() in replication.capture.project.tables:
+            return False
+        rows, size = rows - insert.rows, size + size_of(each.params)
+    return (
+        not rows  # An INSERT that has failed has told of the rows in its way.
+        and is_large(len(journal.entries), size)
+        and not journal.has_raw_text
+        and size < STAGED_BYTES_MAX
+        and replication.capture.minds_foreign_keys()
+        and replication.client.level() >= STAGED_LEVEL
+    )
+
+
+def commit(replication: Replication, block: Block, journal: Journal) -> TransactionConflict | None:
+    """Send the pieces, then the write-set; return the conflict if the transaction has to be replayed."""
+    block.was_in_pieces = True
+    inserts = [each for each in operations(journal) if isinstance(each, Insert)]
+    # The limit is that of all rows.
+    encode(replication, WriteSet(0, tuple(inserts)), proposal_ids.next())
+    pieces, rest = _split(inserts)
+    try:
+        stage(replication.client, pieces)
+        while True:
+            try:
+                return propose(replication, WriteSet(block.snapshot.schema_version, rest))
+            except LockedOut:
+                replication.transaction.lock.take(block.mode)
+    finally:
+        unstage(replication.client, pieces)
+
+
+def _split(inserts: Sequence[Insert]) -> tuple[list[Stage], tuple[Operation, ...]]:
+    """The pieces, and the operations of the write-set that names them."""
+    pieces: list[Stage] = []
+    rest: list[Operation] = []
+    first = secrets.randbits(62)
+    for table, group in groupby(inserts, attrgetter("table")):
+        run = list(group)
+        cut = list(_cut(tuple([each.row for each in run]), first))
+        if len(cut) < PIECES_MIN or len(table.columns) > STAGED_COLUMNS_MAX:
+            rest += run
+        else:
+            pieces += cut
+            # One statement for all: each would journal the pages of the table's indexes anew.
+            rest.append(InsertStaged(table, first, len(run)))
+            first += len(run)
+    return pieces, tuple(rest)
+
+
+def _cut(rows: tuple[Row, ...], first: int) -> Iterator[Stage]:
+    start = size = 0
+    for end, row in enumerate(rows, 1):
+        size += len(pack_row(row))
+        if size >= PIECE_BYTES or end - start == PIECE_ROWS or end == len(rows):
+            yield Stage(first + start, rows[start:end])
+            start, size = end, 0
+
+
+def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:
+    """Have every node store the pieces.  After an error the transaction has written nothing."""
+    for number, piece in enumerate(pieces, 1):
+        try:
+            verdict = _propose(client, piece, get_settings().commit_timeout_s)
+        except CommitUncertain as doubt:
+            raise ClusterUnavailable(
+                f"Nothing was written: the cluster did not confirm piece {number} of {len(pieces)} of a "
+                "large transaction in time. Check `manage.py raftctl status`, then run it again."
+            ) from doubt
+        if verdict.kind is not VerdictKind.APPLIED:
+            raise TransactionConflict(verdict.message)
+
+
+def unstage(client: NodeClient, pieces: Sequence[Stage]) -> None:
+    """Have the pieces deleted.  No error here may hide what became of the transaction."""
+    with suppress(DatabaseError):
+        for at in range(0, len(pieces), UNSTAGED_AT_ONCE):
+            count = sum(len(piece.rows) for piece in pieces[at : at + UNSTAGED_AT_ONCE])
+            _propose(client, Unstage(pieces[at].first, count), UNSTAGE_S)
+
+
+def _propose(client: NodeClient, body: Stage | Unstage, timeout_s: float) -> Verdict:
+    """Unlike `commit.propose_body`, this does not count as a write of the request."""
+    command = Command(proposal_ids.next(), client.cluster_time_ms() + int(timeout_s * 2000), body)
+    return client.propose(command.proposal_id, encode_command(command), timeout_s=timeout_s).verdict

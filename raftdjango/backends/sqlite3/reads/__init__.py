@@ -1,1 +1,0 @@
-"""What a transaction has read: how fresh, whether it still holds."""

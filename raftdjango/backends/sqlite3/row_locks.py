@@ -1,0 +1,185 @@
+"""`select_for_update()` locks the rows that a query has read.
+
+The plain form takes the write lock first, so it sees every earlier commit.  `skip_locked` and `nowait` take rows
+only, so queue workers run side by side.  A query that gives no rows of a table, as with aggregates, takes the
+write lock alone.
+
+The query selects the keys of its rows besides what it was made to select.  They must be of the same execution:
+which rows come may be the plan's choice, and a query for the keys alone has another plan.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from django.db.models import Q
+from django.db.models.expressions import RawSQL
+from django.db.models.sql import compiler
+from django.db.models.sql.constants import CURSOR, MULTI, SINGLE
+
+from raftdjango.backends.sqlite3.blind.by_key import converter
+from raftdjango.entries import LockedRow, Wanted
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftdjango.backends.sqlite3.transaction import Transaction
+    from raftdjango.entries import Table
+
+JOBS_MAX = 900
+"""So many keys fit among the parameters of a query in every SQLite."""
+
+
+class SQLCompiler(compiler.SQLCompiler):
+    """SELECT, for update or not."""
+
+    connection: Any
+    having: Any
+    qualify: Any
+    _locks_rows = False
+    _extra = 0
+    """How many columns follow what is selected."""
+    _tables: Sequence[Table] = ()
+    """The tables whose keys follow what is selected; that of the query's model is the first."""
+
+    def as_sql(self, *args: Any, **kwargs: Any) -> Any:
+        """As Django's.  Outside of transactions `select_for_update()` does nothing, as on Django's own backend."""
+        if not (self.query.select_for_update and self.connection.get_autocommit()):
+            return super().as_sql(*args, **kwargs)
+        self.query.select_for_update = False
+        try:
+            return super().as_sql(*args, **kwargs)
+        finally:
+            self.query.select_for_update = True
+
+    def get_extra_select(self, order_by: Any, select: Any) -> Any:
+        """Select the keys of the rows to be locked, too."""
+        extra, query = super().get_extra_select(order_by, select), self.query
+        if not self._locks_rows:
+            return extra
+        self._tables = tables = []
+        self._extra = len(extra)
+        is_computed = query.combinator or query.distinct or query.group_by is not None
+        if (
+            is_computed
+            or self.having
+            or self.qualify
+            or self.connection.connection.text_factory is not str
+        ):
+            return extra
+        columns = []
+        for alias, name in self._tables_to_lock().items():
+            if (spec := self.connection.replication.spec(name)) is not None:
+                tables.append(spec.table)
+                for column in (spec.table.columns[place] for place in spec.table.key):
+                    # A plus hides the declared type, so the driver gives the stored value.  It may cost an index.
+                    plus = "+" if converter(spec.types[column]) else ""
+                    sql = f"{plus}{self._quoted(alias)}.{self.connection.ops.quote_name(column)}"
+                    columns.append((RawSQL(sql, ()), (sql, ()), None))  # noqa: S611 - quoted
+        self._extra += len(columns)
+        return [*extra, *columns]
+
+    def _tables_to_lock(self) -> dict[str, str]:
+        """All tables in FROM, or those that `of` names, by alias."""
+        query = self.query
+        tables = {
+            alias: query.alias_map[alias].table_name
+            for alias, count in query.alias_refcount.items()
+            if count and alias in query.alias_map
+        }
+        for name in query.extra_tables:
+            tables.setdefault(query.table_map.get(name, [name])[0], name)
+        named = set(self.get_select_for_update_of_arguments())
+        return {a: t for a, t in tables.items() if not named or self._quoted(a) in named}
+
+    def _quoted(self, alias: str) -> str:
+        """The alias as it stands in the query's columns; Django 6.1 has another name for the method."""
+        quote = getattr(self, "quote_name", None) or self.quote_name_unless_alias
+        return str(quote(alias))
+
+    def execute_sql(self, result_type: Any = MULTI, *args: Any, **kwargs: Any) -> Any:
+        """Run the query; with `select_for_update()` in a transaction, lock its rows."""
+        query = self.query
+        if (
+            not query.select_for_update
+            or query.explain_info
+            or result_type not in {MULTI, SINGLE}
+            or self.connection.get_autocommit()
+            or self.connection.replication.nested.active
+        ):
+            return super().execute_sql(result_type, *args, **kwargs)
+        self.connection.ensure_connection()
+        transaction: Transaction = self.connection.replication.transaction
+        transaction.for_update, self._locks_rows = Wanted.WAIT, True
+        if query.select_for_update_nowait:
+            transaction.for_update = Wanted.NOWAIT
+        elif query.select_for_update_skip_locked:
+            transaction.for_update = Wanted.SKIP
+        try:
+            rows = self._locked_rows(transaction, transaction.for_update, result_type)
+        finally:
+            transaction.for_update, self._locks_rows = None, False
+        selected = [row[: len(row) - self._extra] for row in rows]
+        return [selected] if result_type == MULTI else next(iter(selected), None)
+
+    def _locked_rows(self, transaction: Transaction, wanted: Wanted, result_type: Any) -> list[Any]:
+        """Execute the query until it gives only rows that the transaction has locked."""
+        while True:
+            transaction.follow_schema()
+            cursor = super().execute_sql(CURSOR)
+            if cursor is None:  # It is empty whatever the tables hold.
+                return []
+            with closing(cursor):
+                rows: list[Any] = (
+                    cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall()
+                )
+            can_lock = self._has_own_keys if wanted is Wanted.SKIP else self._tables
+            if not can_lock and wanted is not Wanted.WAIT:
+                transaction.block.script.forget(cursor.answer)
+                transaction.for_update = wanted = Wanted.WAIT
+                continue
+            claims = [self._claims_of(row) for row in rows]
+            # An outer join without a match has no row to lock.
+            named = (claim for row in claims for claim in row if None not in claim.values)
+            taken = transaction.lock_rows(named, wanted, cursor.answer)
+            if taken == []:
+                break
+            if taken:
+                others = set(taken)
+                self._narrow(~self._any_of([row for row in claims if not others.isdisjoint(row)]))
+        if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX:
+            # A queue worker may pass over any row, so a job that has come since is no conflict in its replay.
+            executed = self.as_sql()[0]
+            self._narrow(self._any_of(claims))
+            self.query.clear_limits()
+            self.query.set_limits(high=len(rows))
+            sql, params = self.as_sql()
+            transaction.block.script.rewrite(
+                executed, lambda step: replace(step, sql=sql, params=params)
+            )
+        return rows
+
+    def _claims_of(self, row: Sequence[Any]) -> list[LockedRow]:
+        """The rows of tables that a row of the result is made of."""
+        keys = iter(row[len(row) - sum(len(table.key) for table in self._tables) :])
+        return [
+            LockedRow(table.name, (), tuple(next(keys) for _ in table.key))
+            for table in self._tables
+        ]
+
+    @property
+    def _has_own_keys(self) -> bool:
+        return bool(self._tables) and self._tables[0].name == self.query.get_meta().db_table.strip(
+            '"'
+        )
+
+    def _any_of(self, rows: list[list[LockedRow]]) -> Q:
+        return Q(
+            pk__in=[key[0] if len(key) == 1 else key for key in (row[0].values for row in rows)]
+        )
+
+    def _narrow(self, condition: Q) -> None:
+        self.query = self.query.clone()  # The original is the queryset's own.
+        self.query.add_q(condition)

@@ -1,1 +1,0 @@
-"""One statement: what kind it is, what it touches, and how it is executed."""

@@ -1,1 +1,0 @@
-"""One transaction: executed on this machine, proposed, or given up."""

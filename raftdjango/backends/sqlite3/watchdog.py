@@ -1,0 +1,94 @@
+"""A thread that watches the holder of the write lock, and has it yield when others have waited long enough.
+
+Its questions also show the raftnode that this process is alive: a process that is stopped loses the lock.
+Each database has a thread of its own, since a question may take long.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from django.db import OperationalError
+
+if TYPE_CHECKING:
+    from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.backends.sqlite3.write_lock import Hold
+
+logger = logging.getLogger("raftdjango.client")
+
+LOOK_S = 0.025
+"""The time between two looks.  Most transactions end before the thread has asked about them."""
+IDLE_LOOKS = 200
+"""The thread ends after so many looks without a holder."""
+
+_watched: dict[Hold, tuple[str, Replication]] = {}
+_threads: dict[str, threading.Thread] = {}
+"""By database.  Neither dictionary has a lock, for which a signal handler or a forked child could wait for ever."""
+
+
+def watch(hold: Hold, replication: Replication) -> None:
+    """Watch a transaction that has just got the write lock."""
+    alias = replication.wrapper.alias
+    _watched[hold] = alias, replication
+    if alias not in _threads or not _threads[alias].is_alive():
+        _start(alias)
+
+
+def unwatch(hold: Hold) -> None:
+    """The transaction has the lock no more."""
+    _watched.pop(hold, None)
+
+
+def _start(alias: str) -> None:
+    thread = threading.Thread(target=_run, args=(alias,), name="raftdjango-watchdog", daemon=True)
+    _threads[alias] = thread
+    thread.start()
+
+
+def _holds(alias: str) -> list[tuple[Hold, Replication]]:
+    return [(hold, each) for hold, (name, each) in _watched.copy().items() if name == alias]
+
+
+def _run(alias: str) -> None:
+    idle_looks = 0
+    while idle_looks < IDLE_LOOKS:
+        time.sleep(LOOK_S)
+        idle_looks += 1
+        for hold, replication in _holds(alias):
+            idle_looks = 0
+            try:
+                _look(hold, replication)
+            except Exception as error:
+                unwatch(hold)
+                if not isinstance(error, ReferenceError):  # Else its thread has ended meanwhile.
+                    logger.exception("A transaction could not be made to yield the write lock.")
+    _threads.pop(alias, None)
+    if _holds(alias):  # It came while this thread was still listed.
+        _start(alias)
+
+
+def _look(hold: Hold, replication: Replication) -> None:
+    held_s = time.monotonic() - hold.since
+    if held_s < LOOK_S:
+        return
+    # The transaction's own client may be busy for seconds with a large proposal.
+    try:
+        with closing(replication.new_client()) as client:
+            state = client.keep(hold.token)
+        hold.is_lost, is_wanted = not state.begun, state.wanted
+    except OperationalError:
+        is_wanted = True
+    hold.watched_s = held_s
+    if hold.is_lost or (is_wanted and held_s >= hold.limit_s):
+        replication.transaction.give_way(hold)
+    elif is_wanted:
+        replication.transaction.give_way(hold, idle_s=hold.idle_s)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_watched.clear)

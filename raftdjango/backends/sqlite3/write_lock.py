@@ -1,0 +1,192 @@
+"""A connection asks its raftnode for the cluster's write lock and for row locks, and gives them back."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from django.db import connections
+
+from raftdjango.backends.sqlite3 import watchdog
+from raftdjango.backends.sqlite3.modes import IMMEDIATE, LIMIT_S
+from raftdjango.client import proposal_ids
+from raftdjango.conf import get_settings
+from raftdjango.entries import Wanted
+from raftdjango.entries.locked_rows import encode_locked_rows
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.wire.worker_pb2 import LockRequest, LockState
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftdjango.backends.sqlite3.modes import Mode
+    from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.entries import LockedRow
+
+WAIT_S = LIMIT_S + 5
+"""How long a transaction waits in the queue, unless `OPTIONS["timeout"]` is longer."""
+GRACE_S = 1.0
+"""Nodes take the lock away so much later than the worker should have yielded by itself."""
+PATIENCE_S_MIN = 0.75
+"""Three of the leader's answers fit into this time, however short the election timeout is."""
+
+_without_node: set[str] = set()
+"""The databases whose raftnode did not answer last time.  Transactions that only read do not wait for it again."""
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """One stretch of time for which a transaction has the write lock."""
+
+    token: bytes
+    since: float
+    idle_s: float
+    limit_s: float
+    locked_tables: frozenset[str]
+    """The tables in which others had locked rows when the lock was granted."""
+    is_over: bool = False
+    """Whether the transaction has to yield as soon as it can."""
+    is_lost: bool = False
+    """Whether the leader has taken the lock away already."""
+    has_progressed: bool = False
+    """Whether the transaction has finished a new statement since it got the lock."""
+    watched_s: float = 0.0
+    """How long after `since` the watchdog has last looked."""
+
+    def must_yield(self) -> bool:
+        """Whether it is over.  Under gevent the watchdog runs only when the holder sleeps, so that sleeps now and then."""
+        if time.monotonic() - self.since - self.watched_s > 10 * watchdog.LOOK_S:
+            time.sleep(0.001)
+        return self.is_over
+
+
+class WriteLock:
+    """The locks of one connection's transaction."""
+
+    def __init__(self, replication: Replication, timeout_s: float) -> None:
+        self._replication = replication
+        self.timeout_s = timeout_s
+        """`OPTIONS["timeout"]`."""
+        self.token = b""
+        """Names the transaction to the leader, and is the id of its proposal; empty while it has asked for nothing."""
+        self.hold: Hold | None = None
+        self._rows: set[LockedRow] = set()
+
+    def take(self, mode: Mode, *, optional: bool = False) -> bool:
+        """Wait for the write lock, until this machine shows every earlier write.
+
+        Raises `ClusterUnavailable`.  But if the lock is `optional`, this returns False within an election timeout
+        where no leader or raftnode answers.
+        """
+        settings, alias = get_settings(), self._replication.wrapper.alias
+        idle_s = mode.idle_s
+        if idle_s is None:
+            idle_s = self.timeout_s if mode.name == IMMEDIATE else settings.lock_yield_ms / 1000
+        patience_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
+        self._drop_hold()
+        self.token = self.token or proposal_ids.next()
+        take = LockRequest(
+            proposal_id=self.token,
+            longest_ms=_milliseconds(mode.limit_s + 2 * GRACE_S),
+            silence_ms=_milliseconds(min(idle_s, LIMIT_S) + GRACE_S),
+            patience_ms=_milliseconds(max(patience_s, PATIENCE_S_MIN)),
+            optional=optional,
+            holder=f"process {os.getpid()} ({os.path.basename(sys.argv[0]) or 'python'})",  # noqa: PTH119
+        )
+        try:
+            state = self._wait(take, 0 if optional and alias in _without_node else patience_s)
+        except ClusterUnavailable:
+            _without_node.add(alias)
+            if optional:
+                return False
+            raise
+        _without_node.discard(alias)
+        if state.begun:
+            self.hold = Hold(
+                self.token, time.monotonic(), idle_s, mode.limit_s, frozenset(state.locked_tables)
+            )
+            watchdog.watch(self.hold, self._replication)
+            return True
+        self.give_back()
+        if optional and not state.waiting:
+            return False
+        why = state.why or "the leader has not granted the write lock"
+        raise ClusterUnavailable(f"Nothing was written: {why}.")
+
+    def _wait(self, take: LockRequest, timeout_s: float) -> LockState:
+        """Stand in the queue.  A thread waits for its databases in the order of `DATABASES`, so no two deadlock."""
+        later = self._later_holders()
+        take.wanted = (Wanted.NOWAIT if later else Wanted.WAIT).value
+        deadline = time.monotonic() + max(WAIT_S, self.timeout_s)
+        while True:
+            state = self._replication.client.lock(take, timeout_s=timeout_s)
+            if later and not state.begun:
+                while later:
+                    later.pop().transaction.give_way()
+                take.wanted = Wanted.WAIT.value
+            elif not state.waiting or time.monotonic() >= deadline:
+                return state
+
+    def _later_holders(self) -> list[Replication]:
+        """This thread's connections that have the write lock of a database further down in `DATABASES`."""
+        aliases, alias = list(connections.settings), self._replication.wrapper.alias
+        if alias not in aliases[:-1]:
+            return []
+        later = aliases[aliases.index(alias) + 1 :]
+        found = [getattr(connections[each], "replication", None) for each in later]
+        return [each for each in found if each is not None and each.has_write_lock]
+
+    def take_rows(
+        self, rows: Iterable[LockedRow], wanted: Wanted, *, at_once: bool
+    ) -> tuple[int, list[LockedRow]]:
+        """Lock rows; return the entry that may have written them last, and those that others have.
+
+        Unless `at_once`, this waits until this machine shows that entry.  After a deadlock, or without a leader,
+        the transaction goes on as if it had the rows: its replay would notice a change.
+        """
+        new = [row for row in dict.fromkeys(rows) if row not in self._rows]
+        if not new:
+            return 0, []
+        self.token = self.token or proposal_ids.next()
+        take = LockRequest(
+            proposal_id=self.token,
+            rows=encode_locked_rows(new),
+            wanted=wanted.value,
+            at_once=at_once,
+        )
+        state = self._replication.client.lock(take, timeout_s=get_settings().commit_timeout_s)
+        taken = [new[position] for position in state.taken]
+        if state.begun or not taken:
+            self._rows.update(set(new).difference(taken))
+        return state.index, taken
+
+    def give_back(self) -> None:
+        """Give the write lock back; the transaction keeps its rows."""
+        self._drop_hold()
+        if self.token:
+            self._replication.client.unlock(self.token, keep_rows=True)
+
+    def end(self) -> None:
+        """Give all locks back."""
+        self._drop_hold()
+        if self.token:
+            self._replication.client.unlock(self.token)
+        self.forget()
+
+    def forget(self) -> None:
+        """The locks have ended by themselves: with the proposal, or with the connection."""
+        self._drop_hold()
+        self.token = b""
+        self._rows.clear()
+
+    def _drop_hold(self) -> None:
+        hold, self.hold = self.hold, None
+        if hold is not None:
+            watchdog.unwatch(hold)
+
+
+def _milliseconds(seconds: float) -> int:
+    return int(min(1000 * seconds, 2**32 - 1))

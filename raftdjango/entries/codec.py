@@ -1,0 +1,414 @@
+"""Commands and verdicts as bytes: protobuf around rows that are MessagePack.
+
+A node refuses an entry with a field or kind that it does not know.  If it skipped that part, its database
+would differ from the others'.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from raftdjango.entries import entry_pb2 as pb
+from raftdjango.entries import operations, reads
+from raftdjango.entries.commands import (
+    LEVEL,
+    STAGED_BYTES_MAX,
+    STAGED_COLUMNS_MAX,
+    WHERE_LEVEL,
+    Barrier,
+    BindIncarnation,
+    Body,
+    ChangeMember,
+    Command,
+    Compare,
+    FormCluster,
+    HandOver,
+    KeyLease,
+    MemberRole,
+    MigrationLock,
+    Operation,
+    RaiseLevel,
+    Restore,
+    Stage,
+    Table,
+    Unstage,
+    Verdict,
+    VerdictKind,
+    WriteSet,
+)
+from raftdjango.entries.errors import MalformedCommand
+from raftdjango.entries.rows import INTEGER_MAX, pack_row, pack_rows, unpack_row, unpack_rows
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor
+    from google.protobuf.message import Message
+
+    M = TypeVar("M", bound=Message)
+
+PROPOSAL_ID_BYTES_MAX = 64
+LATELY_BYTES_MAX, LATELY_COUNT_MAX = 4 * 1024, 512
+"""Commands remembered, a few megabytes at most."""
+LARGE_BYTES = 256 * 1024
+"""From here on it is quicker to look at each part of a message than to ask for its size, for which
+all of it is encoded in one go that no other thread can interrupt."""
+FILE_DIGEST_BYTES = 32
+PLAIN_BYTES_MAX = 13
+"""Bytes of a verdict that is no more than a kind and a row count."""
+
+
+def encode_command(command: Command, *, level: int = 0) -> bytes:
+    """The bytes of a log entry's command; `level`: the cluster's, if it is known."""
+    if not 0 < len(command.proposal_id) <= PROPOSAL_ID_BYTES_MAX:
+        raise ValueError(f"A proposal id has 1 to {PROPOSAL_ID_BYTES_MAX} bytes.")
+    message = pb.Command(proposal_id=command.proposal_id, expires_at_ms=command.expires_at_ms)
+    if isinstance(command.body, WriteSet):
+        _encode_write_set(command.body, message.write_set, level)
+    else:
+        _encode_other(command.body, message)
+    return message.SerializeToString(deterministic=True)
+
+
+def decode_command(data: bytes) -> Command:
+    """The command in a log entry; raises `MalformedCommand`.
+
+    A small one that was decoded a moment ago is the same object again: a node decodes what its
+    workers propose before it gets into the log, and once more to apply it.
+    """
+    return _decode_lately(bytes(data)) if len(data) <= LATELY_BYTES_MAX else _decode(data)
+
+
+def _decode(data: bytes) -> Command:
+    message = _parse(pb.Command, data, "command")
+    proposal_id = message.proposal_id
+    if not 0 < len(proposal_id) <= PROPOSAL_ID_BYTES_MAX:
+        raise MalformedCommand(f"A proposal id has {len(proposal_id)} bytes.")
+    if message.expires_at_ms > INTEGER_MAX:
+        raise MalformedCommand("A command expires beyond the end of time.")
+    kind = message.WhichOneof("body")
+    if kind == "write_set":
+        return Command(proposal_id, message.expires_at_ms, _decode_write_set(message.write_set))
+    return Command(proposal_id, message.expires_at_ms, _decode_other(kind, message))
+
+
+_decode_lately = lru_cache(maxsize=LATELY_COUNT_MAX)(_decode)
+"""Keyed by all of the bytes, so what it gives is what decoding them gives: commands cannot change."""
+
+
+def _parse(kind: type[M], data: bytes, what: str) -> M:
+    try:
+        message = kind.FromString(data)
+    except DecodeError:
+        raise MalformedCommand(f"These {len(data)} bytes are no {what}.") from None
+    if _has_unknown(message, data):
+        # Which field it is is looked for only now.
+        unknown: Any = UnknownFieldSet(kind.FromString(data))
+        numbers = sorted({field.field_number for field in unknown})
+        where = f"field {numbers[0]}" if numbers else "a field of one of its parts"
+        raise MalformedCommand(
+            f"The {what} has something that this version of raftdjango does not know ({where}). "
+            "Was it written by a newer version? Upgrade this node."
+        )
+    return message
+
+
+def _has_unknown(message: Message, data: bytes) -> bool:
+    """Is there something that this version does not know?  If so, it may be gone afterwards."""
+    if len(data) >= LARGE_BYTES:
+        return _part_has_unknown(message)
+    message.DiscardUnknownFields()
+    # Another encoder may write the same fields otherwise.
+    return message.SerializeToString() != data and _part_has_unknown(message.FromString(data))
+
+
+def _part_has_unknown(message: Message) -> bool:
+    if len(UnknownFieldSet(message)):
+        return True
+    for name, is_one in _parts_of(message.DESCRIPTOR):
+        if is_one:
+            if message.HasField(name) and _part_has_unknown(getattr(message, name)):
+                return True
+        elif any(map(_part_has_unknown, getattr(message, name))):
+            return True
+    return False
+
+
+@lru_cache(maxsize=64)
+def _parts_of(kind: Descriptor) -> tuple[tuple[str, bool], ...]:
+    """Fields that are messages themselves, and whether there is one at most."""
+    return tuple(
+        (field.name, field.has_presence)
+        for field in kind.fields
+        if field.message_type is not None and not field.message_type.GetOptions().map_entry
+    )
+
+
+def _encode_other(body: Body, message: pb.Command) -> None:
+    if isinstance(body, KeyLease):
+        message.key_lease.table = body.table
+        message.key_lease.count = body.count
+    elif isinstance(body, Stage):
+        message.stage.first, message.stage.rows = body.first, pack_rows(body.rows)
+    elif isinstance(body, Unstage):
+        message.unstage.first, message.unstage.count = body.first, body.count
+    elif isinstance(body, Barrier):
+        message.barrier.SetInParent()
+    elif isinstance(body, FormCluster):
+        form = message.form_cluster
+        form.SetInParent()
+        form.cluster_id, form.group = body.cluster_id, body.group
+        form.nodes.update(dict(body.nodes))
+    elif isinstance(body, BindIncarnation):
+        bind = message.bind_incarnation
+        bind.SetInParent()
+        bind.node_id, bind.incarnation = body.node_id, body.incarnation
+    elif isinstance(body, MigrationLock):
+        lock = message.migration_lock
+        lock.SetInParent()
+        lock.holder, lock.until_ms = body.holder, body.until_ms
+        lock.release, lock.renew = body.release, body.renew
+    else:
+        _encode_of_cluster(body, message)
+
+
+def _encode_of_cluster(body: Body, message: pb.Command) -> None:
+    """Commands about the cluster itself."""
+    if isinstance(body, RaiseLevel):
+        message.raise_level.level = body.level
+    elif isinstance(body, ChangeMember):
+        change = message.change_member
+        change.node_id, change.url, change.incarnation = body.node_id, body.url, body.incarnation
+        change.role = int(body.role)  # type: ignore[assignment]
+    elif isinstance(body, HandOver):
+        message.hand_over.to = body.to
+    elif isinstance(body, Restore):
+        message.restore.digest = body.digest
+    elif isinstance(body, Compare):
+        message.compare.SetInParent()
+
+
+_EMPTY: dict[str | None, type[Barrier | Compare]] = {"barrier": Barrier, "compare": Compare}
+"""Commands that say nothing more."""
+
+
+def _decode_other(kind: str | None, message: pb.Command) -> Body:
+    if kind == "key_lease":
+        lease = message.key_lease
+        if not (lease.table and 0 < lease.count <= INTEGER_MAX):
+            raise MalformedCommand("A key lease names no table or no keys.")
+        return KeyLease(lease.table, lease.count)
+    if kind == "stage":
+        return _decode_stage(message.stage.first, message.stage.rows)
+    if kind == "unstage":
+        operations.check_staged(message.unstage.first, message.unstage.count)
+        return Unstage(message.unstage.first, message.unstage.count)
+    if kind in _EMPTY:
+        return _EMPTY[kind]()
+    if kind == "migration_lock":
+        lock = message.migration_lock
+        if lock.until_ms > INTEGER_MAX:
+            raise MalformedCommand("A migration lock lasts beyond the end of time.")
+        return MigrationLock(lock.holder, lock.until_ms, lock.release, lock.renew)
+    return _decode_of_cluster(kind, message)
+
+
+def _decode_stage(first: int, data: bytes) -> Stage:
+    if len(data) > STAGED_BYTES_MAX:
+        raise MalformedCommand(f"A piece has {len(data)} bytes.")
+    rows = unpack_rows(data, STAGED_COLUMNS_MAX)
+    operations.check_staged(first, len(rows))
+    if len(set(map(len, rows))) > 1 or not rows[0]:
+        raise MalformedCommand("The rows of a piece differ in length, or are empty.")
+    return Stage(first, rows)
+
+
+def _decode_of_cluster(kind: str | None, message: pb.Command) -> Body:
+    """Commands about the cluster itself."""
+    if kind == "form_cluster":
+        form = message.form_cluster
+        return FormCluster(form.cluster_id, form.group, tuple(sorted(form.nodes.items())))
+    if kind == "bind_incarnation":
+        bind = message.bind_incarnation
+        return BindIncarnation(bind.node_id, bind.incarnation)
+    if kind == "raise_level":
+        level = message.raise_level.level
+        if level > LEVEL:
+            raise MalformedCommand(
+                f"The cluster is of level {level} from here on, and this version of raftdjango knows level "
+                f"{LEVEL}. Upgrade this node."
+            )
+        return RaiseLevel(level)
+    if kind == "change_member":
+        change = message.change_member
+        if not change.node_id or change.role > max(MemberRole):
+            raise MalformedCommand("A change of a member names none, or a role that is unknown.")
+        role = MemberRole(change.role)
+        return ChangeMember(change.node_id, change.url, change.incarnation, role)
+    if kind == "hand_over":
+        return HandOver(message.hand_over.to)
+    if kind == "restore":
+        if len(message.restore.digest) != FILE_DIGEST_BYTES:
+            raise MalformedCommand("A restore names no file.")
+        return Restore(message.restore.digest)
+    raise MalformedCommand("The command has no body that this version of raftdjango knows.")
+
+
+@lru_cache(maxsize=1024)
+def _write_set_head(schema_version: int, foreign_keys_off: bool, *tables: Table) -> bytes:  # noqa: FBT001
+    return pb.WriteSet(
+        schema_version=schema_version,
+        foreign_keys_off=foreign_keys_off,
+        tables=[pb.Table(name=each.name, columns=each.columns, key=each.key) for each in tables],
+    ).SerializeToString()
+
+
+def _encode_write_set(write_set: WriteSet, message: pb.WriteSet, level: int) -> None:
+    message.SetInParent()
+    positions: dict[Table, int] = {}
+    parts, every = message.operations, write_set.operations
+    has_runs = len(every) >= operations.ROWS_MIN and level >= WHERE_LEVEL
+    for run in operations.runs(every) if has_runs else zip(every):
+        part = parts.add()
+        if len(run) > 1:
+            operations.encode_rows(run, part)
+        else:
+            operations.encode(run[0], part)
+        table = getattr(run[0], "table", None)
+        if table is not None and (position := positions.setdefault(table, len(positions))):
+            part.table = position
+    message.MergeFromString(
+        _write_set_head(write_set.schema_version, write_set.foreign_keys_off, *positions)
+    )
+    if write_set.expected_digest or write_set.fence:
+        message.expected_digest, message.fence = write_set.expected_digest, write_set.fence
+    if write_set.reads is not None:
+        reads.encode(write_set.reads, message.reads)
+
+
+@lru_cache(maxsize=4096)
+def _table(data: bytes) -> Table:
+    """One object per table, read and checked once."""
+    message = pb.Table.FromString(data)
+    name, columns, key = message.name, tuple(message.columns), tuple(message.key)
+    if not name or not columns or not key:
+        raise MalformedCommand(f"The table {name!r} comes without columns or without a key.")
+    if len(set(key)) != len(key) or max(key) >= len(columns):
+        raise MalformedCommand(f"The key of the table {name!r} is not among its columns.")
+    if len({column.lower() for column in columns}) != len(columns):
+        raise MalformedCommand(f"The table {name!r} names a column twice.")
+    return Table(name, columns, key)
+
+
+def _decode_write_set(message: pb.WriteSet) -> WriteSet:
+    encoded = message.operations[:]
+    message.ClearField("operations")
+    read = None
+    if message.HasField("reads"):
+        read = reads.decode(message.reads)
+        message.ClearField("reads")
+    head, tables = _read_write_set_head(message.SerializeToString())
+    parts: list[Operation] = []
+    for part in encoded:
+        if part.rows and part.kind != operations.INSERT_STAGED:
+            parts += operations.decode_rows(part, tables)
+        else:
+            parts.append(operations.decode(part, tables))
+    return WriteSet(
+        head.schema_version,
+        tuple(parts),
+        head.foreign_keys_off,
+        head.expected_digest,
+        read,
+        head.fence,
+    )
+
+
+@lru_cache(maxsize=1024)
+def _read_write_set_head(data: bytes) -> tuple[WriteSet, tuple[Table, ...]]:
+    """All but operations and reads, which many write-sets have in common."""
+    message = pb.WriteSet.FromString(data)
+    if message.schema_version > INTEGER_MAX:
+        raise MalformedCommand("A schema version is no log index.")
+    head = WriteSet(
+        message.schema_version,
+        (),
+        message.foreign_keys_off,
+        message.expected_digest,
+        None,
+        message.fence,
+    )
+    return head, tuple(_table(table.SerializeToString()) for table in message.tables)
+
+
+@lru_cache(maxsize=256)
+def _plain(kind: VerdictKind, row_count: int) -> bytes:
+    """Nearly all verdicts are one of these, or one with a row."""
+    message = pb.Verdict(kind=int(kind), row_count=row_count)  # type: ignore[arg-type]
+    return message.SerializeToString(deterministic=True)
+
+
+_ROW_TAG = bytes([pb.Verdict.ROWS_FIELD_NUMBER << 3 | 2])
+_CREATED = _plain(VerdictKind.APPLIED, 1) + _ROW_TAG
+"""How the verdict on a `create()` begins; then come one byte of length and the row with the key."""
+_ONE_BYTE_MAX = 127
+
+
+def encode_verdict(verdict: Verdict) -> bytes:
+    """The bytes of a verdict, as stored by proposal id and as answered."""
+    if not (
+        verdict.message or verdict.table or verdict.key or verdict.first_key or verdict.granted
+    ):
+        plain = _plain(verdict.kind, verdict.row_count)
+        if not verdict.rows:
+            return plain
+        if len(verdict.rows) == 1 and len(row := pack_row(verdict.rows[0])) <= _ONE_BYTE_MAX:
+            return b"%b%b%c%b" % (plain, _ROW_TAG, len(row), row)
+    return pb.Verdict(
+        kind=int(verdict.kind),  # type: ignore[arg-type]
+        table=verdict.table,
+        key=pack_row(verdict.key) if verdict.key else b"",
+        message=verdict.message,
+        row_count=verdict.row_count,
+        rows=[pack_row(row) for row in verdict.rows],
+        first_key=verdict.first_key,
+        granted=verdict.granted,
+    ).SerializeToString(deterministic=True)
+
+
+def decode_verdict(data: bytes) -> Verdict:
+    """The verdict in these bytes; raises `MalformedCommand`."""
+    at = len(_CREATED)
+    if (
+        data.startswith(_CREATED)
+        and at < len(data)
+        and data[at] == len(data) - at - 1 <= _ONE_BYTE_MAX
+    ):
+        return Verdict(VerdictKind.APPLIED, row_count=1, rows=(unpack_row(data[at + 1 :]),))
+    return _decode_plain(data) if len(data) <= PLAIN_BYTES_MAX else _decode_verdict(data)
+
+
+@lru_cache(maxsize=256)
+def _decode_plain(data: bytes) -> Verdict:
+    """Nearly all verdicts are one of few: a kind and a row count."""
+    return _decode_verdict(data)
+
+
+def _decode_verdict(data: bytes) -> Verdict:
+    message: Any = _parse(pb.Verdict, data, "verdict")
+    try:
+        kind = VerdictKind(message.kind)
+    except ValueError:
+        raise MalformedCommand(f"A verdict of kind {message.kind} is unknown here.") from None
+    return Verdict(
+        kind,
+        message.table,
+        unpack_row(message.key) if message.key else (),
+        message.message,
+        message.row_count,
+        tuple([unpack_row(row) for row in message.rows]),
+        message.first_key,
+        message.granted,
+    )

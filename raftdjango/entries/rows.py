@@ -1,0 +1,150 @@
+"""Rows as bytes: MessagePack arrays of SQLite storage classes, and their digests.
+
+A protobuf message per value would take five times as long to build and to read.
+
+Everything read here may come from another machine, so sizes are bounded before memory is taken.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import blake2b
+from itertools import chain, compress, islice
+from typing import TYPE_CHECKING, Any
+
+import msgpack  # type: ignore[import-untyped]
+
+from raftdjango.entries.errors import MalformedCommand
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftdjango.entries.commands import Row, Value
+
+COLUMNS_MAX = 32_767
+"""SQLite's own upper limit of columns in a table."""
+PARAMETERS_MAX = 250_000
+"""As many as any SQLite in use takes."""
+DIGEST_BYTES = 16
+INTEGER_MAX = 2**63 - 1
+
+_STORAGE = frozenset({type(None), int, float, str, bytes})
+_UNPACK_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
+_UINT64 = re.compile(rb"\xcf[\x80-\xff]")
+"""How MessagePack begins integers beyond SQLite's; without these bytes there is none to look for."""
+_BUFFER_BYTES = 512
+"""To begin with; `packb()` would allocate 256 KiB for each row."""
+_ROWS_AT_ONCE = 64
+"""Their values are checked together.  No other thread runs meanwhile."""
+
+
+def _storage(value: Any) -> Value:
+    """What SQLite would store for a value whose type is a near miss (a bool, a str subclass)."""
+    if isinstance(value, int):
+        return int(value)
+    if isinstance(value, float):
+        return float(value)
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    if value is None:
+        return None
+    raise TypeError(f"{type(value).__name__} is no SQLite storage class; adapt the value first.")
+
+
+def storage_row(row: Sequence[Any]) -> Row:
+    """The row with every value as exactly one of the storage classes."""
+    if _STORAGE.issuperset(map(type, row)):
+        return tuple(row)
+    return tuple(map(_storage, row))
+
+
+def pack_row(row: Sequence[Value]) -> bytes:
+    """A row as a MessagePack array."""
+    if not _STORAGE.issuperset(map(type, row)):
+        row = storage_row(row)
+    packed: bytes = msgpack.Packer(buf_size=_BUFFER_BYTES).pack(row)
+    if _UINT64.search(packed) and _too_large(row):
+        raise OverflowError("An integer does not fit into 64 bits.")
+    return packed
+
+
+def pack_rows(rows: Sequence[Sequence[Value]]) -> bytes:
+    """Rows as `pack_row` packs them, one after the other."""
+    if not _STORAGE.issuperset(map(type, chain.from_iterable(rows))):
+        rows = list(map(storage_row, rows))
+    packed = list(map(msgpack.Packer().pack, rows))
+    if any(map(_too_large, compress(rows, map(_UINT64.search, packed)))):
+        raise OverflowError("An integer does not fit into 64 bits.")
+    return b"".join(packed)
+
+
+def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
+    """The row that `pack_row` packed; raises `MalformedCommand`."""
+    try:
+        # The limits keep a few hostile bytes from reserving gigabytes: nested arrays are read,
+        # and refused below, but none is longer than the row itself may be.
+        row = msgpack.unpackb(
+            data,
+            use_list=False,
+            max_array_len=columns_max,
+            max_map_len=0,
+            max_ext_len=0,
+            max_str_len=len(data),
+            max_bin_len=len(data),
+        )
+    except _UNPACK_ERRORS as error:
+        raise MalformedCommand(f"A row is not a MessagePack array: {error!r}.") from None
+    if type(row) is not tuple:
+        raise MalformedCommand("A row is not an array.")
+    _check(row, data)
+    return row
+
+
+def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
+    """Rows packed one after the other, with nothing between or behind them."""
+    unpacker = msgpack.Unpacker(
+        use_list=False,
+        max_buffer_size=max(len(data), 1),
+        max_array_len=columns_max,
+        max_map_len=0,
+        max_ext_len=0,
+    )
+    rows: list[Row] = []
+    end = 0
+    unpacker.feed(data)
+    while end < len(data):
+        start, some = end, []
+        try:
+            for row in islice(unpacker, _ROWS_AT_ONCE):
+                some.append(row)
+                end = unpacker.tell()
+        except _UNPACK_ERRORS as error:
+            raise MalformedCommand(f"Rows are not MessagePack arrays: {error!r}.") from None
+        if not some:
+            raise MalformedCommand("Rows end in the middle of one.")
+        if set(map(type, some)) != {tuple}:
+            raise MalformedCommand("A row is not an array.")
+        _check(list(chain.from_iterable(some)), data[start:end])
+        rows += some
+    return tuple(rows)
+
+
+def _too_large(row: Sequence[Any]) -> bool:
+    for value in row:  # noqa: SIM110 - any() takes three times as long
+        if type(value) is int and value > INTEGER_MAX:
+            return True
+    return False
+
+
+def _check(values: Sequence[Any], packed: bytes) -> None:
+    if not _STORAGE.issuperset(map(type, values)):
+        raise MalformedCommand("A row holds a value that is no SQLite storage class.")
+    if _UINT64.search(packed) and _too_large(values):
+        raise MalformedCommand("An integer in a row does not fit into 64 bits.")
+
+
+def row_digest(row: Sequence[Value]) -> bytes:
+    """Names a whole row's content in 16 bytes: equal digests, equal storage values."""
+    return blake2b(pack_row(row), digest_size=DIGEST_BYTES).digest()

@@ -1,0 +1,122 @@
+"""Drives the forming of a cluster: what to propose as a leader, what the log and database say.
+
+The decisions are those of `decisions.py`; here is when they are asked.  Until the cluster has an id
+no worker's proposals are taken, so that every command in such a log is one of these.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from raftcore.types import EntryKind
+from raftdjango.entries import (
+    BindIncarnation,
+    FormCluster,
+    MalformedCommand,
+    MemberRole,
+    decode_command,
+    member_name,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftcore.storage.protocol import LogReader
+    from raftcore.types import Entry
+    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.proposals.pending import Proposals
+    from raftdjango.node.startup_checks import MemberRow
+
+logger = logging.getLogger("raftdjango.node")
+
+UNFORMED_LOG_ENTRIES_MAX = 10_000
+"""Entries looked through at start for an id that was logged and not applied."""
+
+
+class Formation:
+    """One group's forming.  Lives on the loop."""
+
+    def __init__(
+        self,
+        forming: Forming,
+        proposals: Proposals,
+        *,
+        on_formed: Callable[[bytes], None],
+    ) -> None:
+        self._forming = forming
+        self._proposals = proposals
+        self._on_formed = on_formed
+        self._logged: dict[int, bytes] = {}
+        """Cluster ids in this node's log by index, until one is applied."""
+
+    @property
+    def cluster_id(self) -> bytes:
+        """Empty until the database names a cluster."""
+        return self._forming.identity.cluster
+
+    @property
+    def is_complete(self) -> bool:
+        """Every member is bound."""
+        return bool(self.cluster_id) and all(
+            row.incarnation for row in self._forming.members.values()
+        )
+
+    def recall(
+        self, cluster_id: bytes, members: Iterable[MemberRow], log: LogReader, index: int = 0
+    ) -> None:
+        """Take up what database and log say at start."""
+        self.on_members(cluster_id, members, index)
+        if not self.cluster_id and log.last_index:
+            last = min(log.last_index, log.first_index + UNFORMED_LOG_ENTRIES_MAX)
+            first = log.first_index
+            while first <= last:
+                entries = log.entries(first, last, 1 << 20)
+                self.on_persist(entries)
+                first = entries[-1].index + 1
+
+    def on_persist(self, entries: Iterable[Entry]) -> None:
+        """Entries about to be written to this node's log."""
+        if self.cluster_id:
+            return
+        for entry in entries:
+            for index in [index for index in self._logged if index >= entry.index]:
+                del self._logged[index]
+            if entry.kind is EntryKind.COMMAND and (cluster_id := _forms(entry.data)):
+                self._logged[entry.index] = cluster_id
+        first = min(self._logged, default=0)
+        self._forming.has_logged(self._logged.get(first, b""))
+
+    def on_members(self, cluster_id: bytes, members: Iterable[MemberRow], index: int = 0) -> None:
+        """What the database says of the cluster at this entry, at start and after it has changed."""
+        if not cluster_id:
+            return
+        rows = list(members)
+        if not self.cluster_id:
+            nodes = {
+                member_name(row.node_id): row.url
+                for row in rows
+                if row.role is not MemberRole.EXPECTED
+            }
+            self._forming.has_formed(cluster_id, nodes)
+            self._logged.clear()
+            self._on_formed(cluster_id)
+        self._forming.has_members(rows, index)
+
+    def lead(self) -> None:
+        """As the leader, propose what is missing; called now and then, cheap when nothing is."""
+        if not self.cluster_id:
+            if (command := self._forming.form_command()) is not None:
+                self._proposals.submit_own(command)
+            return
+        for node_id, incarnation in self._forming.unbound():
+            self._proposals.submit_own(BindIncarnation(node_id, incarnation))
+
+
+def _forms(data: bytes) -> bytes:
+    """The cluster id that a command gives, if it gives one."""
+    try:
+        body = decode_command(data).body
+    except MalformedCommand:
+        return b""
+    return body.cluster_id if isinstance(body, FormCluster) else b""

@@ -1,0 +1,203 @@
+"""Opens one group from disk: identity, log, database and core, in the order in which each can refuse.
+
+Nothing is written to a database file, and no log begun, before it is clear that they belong
+together and to this node.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import sqlite3
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftcore import Config, Membership, RaftCore
+from raftcore.errors import InvariantViolation
+from raftcore.storage.errors import StorageError
+from raftcore.storage.wal import WriteAheadLog
+from raftdjango.applier import Applier, EnvironmentFault, open_database
+from raftdjango.file_permissions import closed, explained, this_user
+from raftdjango.node.address import check_address
+from raftdjango.node.bootstrap.decisions import Forming
+from raftdjango.node.data_dir import check_socket_path, open_identity
+from raftdjango.node.errors import DatabaseIncomplete, StartRefused
+from raftdjango.node.legacy_workers import applier_waits
+from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.startup_checks import check_file, check_state, read_members, remember_shown
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from raftdjango.conf import Settings
+    from raftdjango.node.data_dir import Identity
+    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.system_tables.schema import AppliedState
+
+logger = logging.getLogger("raftdjango.node")
+
+APPLIER_PATIENCE_S = 1.0
+"""After so long without the write lock the applier thread looks up, so that it can be stopped."""
+
+
+@dataclass(slots=True)
+class OpenedGroup:
+    """Everything of one group that lives on disk, and the core over it."""
+
+    name: str
+    settings: Settings
+    database: Path
+    group_dir: Path
+    identity: Identity
+    node_id: str
+    """What the consensus calls this node."""
+    store: WriteAheadLog
+    connection: sqlite3.Connection
+    applier: Applier
+    core: RaftCore
+    forming: Forming
+    state: AppliedState
+    """As it was at start; the applier goes on from there."""
+    members: tuple[MemberRow, ...] = field(default=())
+
+    def read_members(self) -> tuple[MemberRow, ...]:
+        """The members as the database has them now; called in the thread that applies."""
+        return read_members(self.connection)
+
+    def close(self, *, in_order: bool = False, is_applying: bool = False) -> None:
+        """Release files.  `in_order`: nothing is under way, and how far the database is may be noted.
+
+        `is_applying`: a thread still uses the connection, and closing it would crash the process.
+        """
+        if in_order and not is_applying:
+            try:
+                remember_shown(self.database, self.group_dir, self.applier.state.applied_index)
+            except OSError as error:
+                logger.warning("How far %s is was not noted: %s", self.database, error)
+        self.store.close()
+        if not is_applying:
+            self.connection.close()
+
+
+def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
+    """All that can be refused by looking only; raises `StartRefused`."""
+    check_address(settings)
+    for name, database in databases.items():
+        check_socket_path(settings.socket_path(name))
+        check_rights(settings.group_dir(name), database)
+        check_file(database)
+
+
+def check_rights(group_dir: Path, database: Path) -> None:
+    """Refuse files of another user, such as a first start by root leaves."""
+    log = group_dir / "log"
+    files = [group_dir.parent / "lock", group_dir, log, log / "lock"]
+    files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
+    for path in files:
+        if place := closed(path, to_make=True):
+            me = this_user()
+            raise StartRefused(
+                f"{explained(place)}. {me} has to own what the raftnode uses: all of "
+                f"{group_dir.parent}, and {database} with its folder. Hand them over with chown, or "
+                "start the raftnode as the user that has them."
+            )
+
+
+def open_group(settings: Settings, name: str, database: Path, *, join: bool = False) -> OpenedGroup:
+    """Open a group and its database file; raises `StartRefused`.
+
+    `join`: a new log is not for forming a cluster, and lacks all that the others have.
+    """
+    group_dir = settings.group_dir(name)
+    identity = open_identity(group_dir, group=name, node_id=settings.node_id)
+    try:
+        store = WriteAheadLog.open(group_dir / "log")
+    except (StorageError, OSError) as error:
+        raise StartRefused(f"The log of group {name} cannot be used: {error}") from error
+    try:
+        return _open_with(store, settings, database, identity, join=join)
+    except BaseException:
+        store.close()
+        raise
+
+
+def _open_with(
+    store: WriteAheadLog, settings: Settings, database: Path, identity: Identity, *, join: bool
+) -> OpenedGroup:
+    name = identity.group
+    group_dir = settings.group_dir(name)
+    try:
+        connection = open_database(database)
+        waiting = partial(applier_waits, group_dir)
+        applier = Applier(connection, waiting=waiting, patience_s=APPLIER_PATIENCE_S)
+        applier.prepare()
+    except (sqlite3.Error, EnvironmentFault) as error:
+        raise StartRefused(f"Database file {database} cannot be used: {error}") from error
+    try:
+        if join and not store.last_index and not applier.state.applied_index:
+            raise DatabaseIncomplete(
+                f"Group {name} has to join a cluster, and RAFTDJANGO['NODES'] names no other machine to "
+                "ask. Add the cluster's members there.",
+                0,
+            )
+        check_state(database, applier.state, identity, store, group_dir)
+        members = read_members(connection)
+        bound = [each.node_id for each in members if each.incarnation == identity.incarnation]
+        node_id = bound[0] if bound else settings.node_id
+        return OpenedGroup(
+            name=name,
+            settings=settings,
+            database=database,
+            group_dir=group_dir,
+            identity=identity,
+            store=store,
+            connection=connection,
+            applier=applier,
+            node_id=node_id,
+            core=_core(settings, node_id, store, applier.state.applied_index),
+            forming=Forming(
+                name,
+                settings.node_id,
+                settings.nodes,
+                identity.incarnation,
+                memory=group_dir / "peers.json",
+            ),
+            state=applier.state,
+            members=members,
+        )
+    except BaseException:
+        connection.close()
+        raise
+
+
+def _core(settings: Settings, node_id: str, store: WriteAheadLog, applied_index: int) -> RaftCore:
+    try:
+        config = Config(
+            node_id=node_id,
+            election_timeout_ms=settings.election_timeout_ms,
+            heartbeat_ms=settings.heartbeat_ms,
+            # While so many messages are on their way, entries gather for the next: a member that writes and answers
+            # several at once needs a fifth less processor time with eight writers.
+            inflight_max=4,
+            gather_ms=20,
+            # The driver lets the log's beginning go by its own rules: see consensus/compaction.py.
+            snapshots=True,
+            snapshot_log_bytes=0,
+            snapshot_trailing_entries=0,
+        )
+    except ValueError as error:
+        raise StartRefused(f"RAFTDJANGO: {error}.") from error
+    try:
+        return RaftCore(
+            config,
+            store,
+            hard_state=store.hard_state,
+            bootstrap=Membership(voters=frozenset(settings.nodes)),
+            applied_index=applied_index,
+            rng=random.Random(),  # noqa: S311 - spreads elections, guards nothing
+            now_ms=monotonic_ms(),
+        )
+    except InvariantViolation as error:
+        raise StartRefused(f"The raftnode cannot go on from its log: {error}") from error

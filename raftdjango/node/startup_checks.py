@@ -1,0 +1,162 @@
+"""Whether a database file, an identity and a log belong together: asked before anything is written.
+
+The database may be behind the log's end: the rest is applied.  If it is missing or ends before the log
+begins, a copy of another member's takes its place.  Ahead of the log, or of another cluster, it is
+refused: one of the two was lost or restored, and only the operator knows which.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftdjango.client.local_database import not_adopted
+from raftdjango.entries import MemberRole
+from raftdjango.node.data_dir import sync_folder
+from raftdjango.node.errors import DatabaseIncomplete, StartRefused
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftcore.storage.protocol import LogReader
+    from raftdjango.node.data_dir import Identity
+    from raftdjango.system_tables.schema import AppliedState
+
+
+SHOWN = "shown"
+"""File in a group's folder: the entry that the database showed at the last clean stop."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemberRow:
+    """A member as the replicated tables have it."""
+
+    node_id: str
+    url: str
+    incarnation: bytes = b""
+    """Empty until it is bound."""
+    role: MemberRole = MemberRole.VOTER
+    """What the cluster wants of it."""
+
+
+def check_file(path: Path) -> None:
+    """Refuse a file that holds tables and belongs to no cluster; reads only."""
+    if not path.parent.is_dir():
+        raise StartRefused(
+            f"The folder of database file {path} does not exist. Make it, or correct "
+            "NAME in DATABASES."
+        )
+    try:
+        told = not_adopted(path)
+    except sqlite3.Error as error:
+        raise StartRefused(f"Database file {path} cannot be read: {error}.") from error
+    if told:
+        raise StartRefused(told)
+
+
+def check_state(
+    path: Path, state: AppliedState, identity: Identity, log: LogReader, group_dir: Path
+) -> None:
+    """Refuse a database that does not fit the data directory."""
+    if state.group_name and state.group_name != identity.group:
+        raise StartRefused(
+            f"Database file {path} belongs to group {state.group_name!r}, and {group_dir} to group "
+            f"{identity.group!r}. Correct NAME or OPTIONS['raft']['group'] in DATABASES."
+        )
+    if identity.cluster_id and state.cluster_id and identity.cluster_id != state.cluster_id:
+        raise StartRefused(
+            f"Database file {path} belongs to cluster {state.cluster_id.hex()}, and {group_dir} to "
+            f"cluster {identity.cluster_id.hex()}. Correct NAME in DATABASES or "
+            "RAFTDJANGO['DATA_DIR']."
+        )
+    shown = _read_shown(group_dir)
+    if 0 < state.applied_index < shown:
+        raise StartRefused(
+            f"Database file {path} shows entry {state.applied_index}, and showed entry {shown} when this node was "
+            "stopped: an older copy was put in its place. To make that copy the state of the cluster, move it "
+            "away, start the raftnodes, and say: manage.py raftctl restore FILE. If only this machine's database "
+            "was lost, remove the copy: the node makes another from the log or takes another node's. To have "
+            f"the log applied to the copy, remove {group_dir / SHOWN}."
+        )
+    if state.applied_index < (index_min := log.first_index - 1):
+        # Whatever takes its place now is meant to.
+        forget_shown(group_dir)
+        raise DatabaseIncomplete(
+            f"Database file {path} is applied up to index {state.applied_index}, and the log begins "
+            f"at {log.first_index}: what was between them is gone. Put a copy of this file there "
+            f"that was made at index {index_min} or later, and start again: the log has the rest. If there is "
+            f"only a file of raftctl backup, move this file and {group_dir} away, start again, and run: "
+            "manage.py raftctl adopt FILE. If the cluster has other members, just add them to "
+            "RAFTDJANGO['NODES']: this node then copies their database.",
+            index_min,
+        )
+    if state.applied_index > log.last_index:
+        lost = (
+            f"{group_dir} is new, so the log was lost or DATA_DIR points elsewhere"
+            if not log.last_index
+            else "the log was restored from an older copy, or lost its end"
+        )
+        raise StartRefused(
+            f"Database file {path} is applied up to index {state.applied_index}, beyond the end of "
+            f"the log at {log.last_index}: {lost}. Bring the newer log back. If it is gone for "
+            f"good, move {path} and {group_dir} away and start with: manage.py raftnode --join."
+        )
+    index = state.applied_index
+    if index >= log.first_index and log.term(index) != state.applied_term:
+        raise StartRefused(
+            f"Database file {path} was applied up to index {index} in term {state.applied_term}, "
+            f"where the log has term {log.term(index)}: one of the two was restored from another "
+            "cluster or an older copy. Bring back the pair that belongs together."
+        )
+
+
+def remember_shown(path: Path, group_dir: Path, index: int) -> None:
+    """At the end of a clean stop: note how far the database is, so that an older copy is noticed."""
+    sync_database(path)
+    temporary = group_dir / f"{SHOWN}.new"
+    with temporary.open("w", encoding="ascii") as file:
+        file.write(f"{index}\n")
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(group_dir / SHOWN)
+    sync_folder(group_dir)
+
+
+def forget_shown(group_dir: Path) -> None:
+    """Another database is to take the place of this one."""
+    (group_dir / SHOWN).unlink(missing_ok=True)
+
+
+def _read_shown(group_dir: Path) -> int:
+    try:
+        return int((group_dir / SHOWN).read_text(encoding="ascii"))
+    except (OSError, ValueError):
+        return 0
+
+
+def sync_database(path: Path) -> None:
+    """Make durable what the database shows now, whatever others commit meanwhile.
+
+    What is not in SQLite's write-ahead log any more was synced by the checkpoint that brought it into
+    the file.  That file itself must not be opened here: closing it would end SQLite's locks on it.
+    """
+    # SQLite keeps it beside the file itself, not beside a link to it.
+    path = path.resolve()
+    descriptor = os.open(path.with_name(path.name + "-wal"), os.O_RDWR)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+    sync_folder(path.parent)
+
+
+def read_members(connection: sqlite3.Connection) -> tuple[MemberRow, ...]:
+    """The members as of the applied index; empty before the cluster has formed."""
+    rows = connection.execute("SELECT * FROM raftdjango_member ORDER BY node_id")
+    # Before level 3 there is no column for the role: then all are voters.
+    return tuple(
+        MemberRow(node_id, url, incarnation or b"", *map(MemberRole, role))
+        for node_id, url, incarnation, *role in rows
+    )

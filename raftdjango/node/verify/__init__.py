@@ -1,0 +1,1 @@
+"""Compares this node's database with those of the other members."""

@@ -1,0 +1,202 @@
+"""An ordinary database on its way into a cluster: copied, made replicable, or refused with all reasons at once."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sqlite3
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+from django.utils.translation import gettext
+
+from raftdjango.applier import copy_database, open_database, remove_database
+from raftdjango.applier.restoring import match_pages
+from raftdjango.backends.sqlite3.capture.project_triggers import replicable
+from raftdjango.backends.sqlite3.capture.tables import read_spec
+from raftdjango.conf import database_path
+from raftdjango.exceptions import NotReplicable
+from raftdjango.node.snapshots.uploaded import no_room
+from raftdjango.ops.members import CommandRefused
+from raftdjango.ops.plain_sqlite import damage, make_ordinary, rewrite_triggers
+from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
+from raftdjango.system_tables.schema import PREFIX, STATE, quote, strangers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from raftdjango.backends.sqlite3.connection import LockedConnection
+
+HEADER = b"SQLite format 3\0"
+PIECE_BYTES = 1024 * 1024
+SHOWN_MAX = 50
+"""Reasons that are listed one by one."""
+
+
+def bring(source: Path, path: Path, alias: str, progress: Callable[[int, int], None]) -> None:
+    """Copy an ordinary database to `path`, as the members of the cluster can take it.
+
+    Raises `CommandRefused` with everything that stands against it; the source is only read.
+    """
+    _look_at(source)
+    if why := no_room(path.parent, database_path(alias), source.stat().st_size):
+        raise CommandRefused(
+            gettext("There is no room to prepare the file: %(why)s.") % {"why": why}
+        )
+    remove_database(path)
+    try:
+        uri = f"{source.absolute().as_uri()}?mode=ro"
+        with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as original:
+            original.execute("BEGIN")
+            copy_database(original, path, progress=progress, pause_s=0)
+        with closing(open_database(path, for_applier=False)) as copy:
+            copy.execute("PRAGMA query_only = OFF")
+            copy.execute("PRAGMA journal_mode = DELETE")
+            copy.execute("PRAGMA foreign_keys = OFF")
+            _adapt(source, copy, alias)
+    except sqlite3.Error as error:
+        raise CommandRefused(
+            gettext(
+                "%(path)s cannot be read: %(error)s. See what is the matter: sqlite3 %(path)s 'PRAGMA "
+                "integrity_check'."
+            )
+            % {"path": source, "error": error}
+        ) from error
+
+
+def seal(path: Path, progress: Callable[[int, int], None]) -> bytes:
+    """Make a prepared file durable; its digest."""
+    digest, size = hashlib.sha256(), path.stat().st_size
+    with path.open("r+b") as file:
+        while data := file.read(PIECE_BYTES):
+            digest.update(data)
+            progress(file.tell(), size)
+        os.fsync(file.fileno())
+    return digest.digest()
+
+
+def _look_at(source: Path) -> None:
+    try:
+        with source.open("rb") as file:
+            header = file.read(len(HEADER))
+    except OSError as error:
+        raise CommandRefused(
+            gettext("%(path)s cannot be read: %(error)s.")
+            % {"path": source, "error": error.strerror}
+        ) from error
+    if header != HEADER:
+        raise CommandRefused(
+            gettext(
+                "%(path)s is no SQLite database, or it is encrypted. Name a file that manage.py raftctl backup has "
+                "written, or the database file of a Django project."
+            )
+            % {"path": source}
+        )
+
+
+def _adapt(source: Path, copy: sqlite3.Connection, alias: str) -> None:
+    if wrong := damage(copy):
+        raise CommandRefused(
+            gettext(
+                "%(path)s is damaged: %(wrong)s. Take another backup, or save what can be read: sqlite3 "
+                "%(path)s .recover."
+            )
+            % {"path": source, "wrong": wrong}
+        )
+    make_ordinary(copy)
+    connection = connections[alias]
+    connection.ensure_connection()
+    reasons = list(_reasons(copy, connection.connection))
+    if reasons:
+        shown = [f"  * {reason}" for reason in reasons[:SHOWN_MAX]]
+        if len(reasons) > SHOWN_MAX:
+            shown.append(gettext("  ... and %(count)d more") % {"count": len(reasons) - SHOWN_MAX})
+        raise CommandRefused(
+            gettext(
+                "%(path)s holds what cannot be replicated. Nothing was changed. Correct this in the file, or in a "
+                "copy of it, and run the command again:\n%(reasons)s"
+            )
+            % {"path": source, "reasons": "\n".join(shown)}
+        )
+    match_pages(connection.connection, copy)
+    # No two files that are sent are equal: one that has become the database is removed, and must not be
+    # missing where another entry names the same.
+    copy.execute(f"CREATE TABLE {STATE} (attempt BLOB)")
+    copy.execute(f"INSERT INTO {STATE} VALUES (randomblob(16))")
+
+
+def _reasons(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[str]:
+    """Whatever would be refused if Django made these tables and rows now."""
+    ((encoding,),) = copy.execute("PRAGMA encoding").fetchall()
+    if encoding != "UTF-8":
+        yield gettext(
+            "its texts are in %(encoding)s: write them anew with sqlite3 FILE .dump | sqlite3 NEW"
+        ) % {"encoding": encoding}
+    for name in strangers(copy):
+        yield gettext("the name %(name)s begins with %(prefix)s: rename it") % {
+            "name": name,
+            "prefix": PREFIX,
+        }
+    virtual = virtual_tables(copy)
+    own = shadow_tables(virtual)
+    for name, sql in copy.execute(
+        "SELECT name, sql FROM main.sqlite_master WHERE sql NOT NULL AND type <> 'trigger'"
+        " AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name"
+    ).fetchall():
+        if reason := worker.only_here(sql):
+            yield f"{name}: {reason}"
+    for name, sql in copy.execute(
+        "SELECT name, sql FROM main.sqlite_master WHERE type = 'table'"
+        " AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name"
+    ).fetchall():
+        if name in virtual:
+            module = sql.upper().partition("USING")[2].split("(")[0].strip().lower()
+            if module not in MODULES:
+                yield gettext("the virtual table %(name)s uses the module %(module)s: drop it") % {
+                    "name": name,
+                    "module": module,
+                }
+        elif name not in own:
+            yield from _reason_of_table(copy, name)
+    yield from _adapt_triggers(copy, worker, virtual)
+
+
+def _reason_of_table(copy: sqlite3.Connection, name: str) -> Iterator[str]:
+    try:
+        spec = read_spec(copy, name)
+    except NotReplicable as refusal:
+        yield _plain(refusal)
+        return
+    columns = [quote(spec.table.columns[place]) for place in spec.table.key]
+    if spec.rowid_key is None and (
+        found := copy.execute(
+            f"SELECT count(*) FROM main.{quote(name)} WHERE "
+            + " OR ".join(f"{column} IS NULL" for column in columns)
+        ).fetchone()[0]
+    ):
+        yield gettext(
+            "%(count)d rows of the table %(name)s have NULL in their primary key: give them one, or delete them"
+        ) % {"count": found, "name": name}
+
+
+def _adapt_triggers(
+    copy: sqlite3.Connection, worker: Any, virtual: frozenset[str]
+) -> Iterator[str]:
+    """Have the project's triggers fire as replication needs it."""
+    refused: list[str] = []
+
+    def rewrite(sql: str) -> str:
+        try:
+            return replicable(worker, sql, virtual)
+        except NotReplicable as refusal:
+            refused.append(_plain(refusal))
+            return sql
+
+    rewrite_triggers(copy, rewrite)
+    yield from refused
+
+
+def _plain(refusal: NotReplicable) -> str:
+    return str(refusal).removeprefix("Not replicable: ").removesuffix(".")

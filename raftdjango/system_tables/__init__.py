@@ -1,0 +1,1 @@
+"""The tables that raftdjango keeps for itself in every replicated database."""

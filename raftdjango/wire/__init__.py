@@ -1,0 +1,1 @@
+"""The protobuf messages that workers and raftnodes exchange."""

@@ -1,0 +1,270 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class Batch(_message.Message):
+    __slots__ = ("raft", "forwards", "answers", "fragment", "forming", "facts", "behind", "later", "turns", "copy", "join", "identity", "members")
+    RAFT_FIELD_NUMBER: _ClassVar[int]
+    FORWARDS_FIELD_NUMBER: _ClassVar[int]
+    ANSWERS_FIELD_NUMBER: _ClassVar[int]
+    FRAGMENT_FIELD_NUMBER: _ClassVar[int]
+    FORMING_FIELD_NUMBER: _ClassVar[int]
+    FACTS_FIELD_NUMBER: _ClassVar[int]
+    BEHIND_FIELD_NUMBER: _ClassVar[int]
+    LATER_FIELD_NUMBER: _ClassVar[int]
+    TURNS_FIELD_NUMBER: _ClassVar[int]
+    COPY_FIELD_NUMBER: _ClassVar[int]
+    JOIN_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    raft: _containers.RepeatedScalarFieldContainer[bytes]
+    forwards: _containers.RepeatedCompositeFieldContainer[Forward]
+    answers: _containers.RepeatedCompositeFieldContainer[ForwardAnswer]
+    fragment: Fragment
+    forming: _containers.RepeatedCompositeFieldContainer[Node]
+    facts: MemberFacts
+    behind: _containers.RepeatedScalarFieldContainer[int]
+    later: _containers.RepeatedScalarFieldContainer[bytes]
+    turns: _containers.RepeatedCompositeFieldContainer[LockMessage]
+    copy: CopyPart
+    join: Join
+    identity: NodeIdentity
+    members: Members
+    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., forming: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., behind: _Optional[_Iterable[int]] = ..., later: _Optional[_Iterable[bytes]] = ..., turns: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ...) -> None: ...
+
+class Members(_message.Message):
+    __slots__ = ("index", "rows")
+    class Row(_message.Message):
+        __slots__ = ("id", "url", "incarnation", "role")
+        ID_FIELD_NUMBER: _ClassVar[int]
+        URL_FIELD_NUMBER: _ClassVar[int]
+        INCARNATION_FIELD_NUMBER: _ClassVar[int]
+        ROLE_FIELD_NUMBER: _ClassVar[int]
+        id: str
+        url: str
+        incarnation: bytes
+        role: int
+        def __init__(self, id: _Optional[str] = ..., url: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., role: _Optional[int] = ...) -> None: ...
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    rows: _containers.RepeatedCompositeFieldContainer[Members.Row]
+    def __init__(self, index: _Optional[int] = ..., rows: _Optional[_Iterable[_Union[Members.Row, _Mapping]]] = ...) -> None: ...
+
+class NodeIdentity(_message.Message):
+    __slots__ = ("cluster", "logged", "forming")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    LOGGED_FIELD_NUMBER: _ClassVar[int]
+    FORMING_FIELD_NUMBER: _ClassVar[int]
+    cluster: bytes
+    logged: bytes
+    forming: bytes
+    def __init__(self, cluster: _Optional[bytes] = ..., logged: _Optional[bytes] = ..., forming: _Optional[bytes] = ...) -> None: ...
+
+class Node(_message.Message):
+    __slots__ = ("id", "url")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    url: str
+    def __init__(self, id: _Optional[str] = ..., url: _Optional[str] = ...) -> None: ...
+
+class Forward(_message.Message):
+    __slots__ = ("proposal_id", "command")
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    command: bytes
+    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ...) -> None: ...
+
+class ForwardAnswer(_message.Message):
+    __slots__ = ("proposal_id", "result", "term", "index")
+    class Result(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNSPECIFIED: _ClassVar[ForwardAnswer.Result]
+        ACCEPTED: _ClassVar[ForwardAnswer.Result]
+        BUSY: _ClassVar[ForwardAnswer.Result]
+        TRANSFERRING: _ClassVar[ForwardAnswer.Result]
+        TOO_LARGE: _ClassVar[ForwardAnswer.Result]
+        NOT_LEADER: _ClassVar[ForwardAnswer.Result]
+        LOCKED: _ClassVar[ForwardAnswer.Result]
+    UNSPECIFIED: ForwardAnswer.Result
+    ACCEPTED: ForwardAnswer.Result
+    BUSY: ForwardAnswer.Result
+    TRANSFERRING: ForwardAnswer.Result
+    TOO_LARGE: ForwardAnswer.Result
+    NOT_LEADER: ForwardAnswer.Result
+    LOCKED: ForwardAnswer.Result
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    result: ForwardAnswer.Result
+    term: int
+    index: int
+    def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardAnswer.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+
+class LockMessage(_message.Message):
+    __slots__ = ("token", "kind", "index", "longest_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free", "locked_tables")
+    class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNSPECIFIED: _ClassVar[LockMessage.Kind]
+        TAKE: _ClassVar[LockMessage.Kind]
+        GRANTED: _ClassVar[LockMessage.Kind]
+        HOLD: _ClassVar[LockMessage.Kind]
+        END: _ClassVar[LockMessage.Kind]
+        WAITING: _ClassVar[LockMessage.Kind]
+        REFUSED: _ClassVar[LockMessage.Kind]
+        GIVE_UP: _ClassVar[LockMessage.Kind]
+        KEEP: _ClassVar[LockMessage.Kind]
+        LOST: _ClassVar[LockMessage.Kind]
+        WANTED: _ClassVar[LockMessage.Kind]
+        READY: _ClassVar[LockMessage.Kind]
+        WELCOME: _ClassVar[LockMessage.Kind]
+    UNSPECIFIED: LockMessage.Kind
+    TAKE: LockMessage.Kind
+    GRANTED: LockMessage.Kind
+    HOLD: LockMessage.Kind
+    END: LockMessage.Kind
+    WAITING: LockMessage.Kind
+    REFUSED: LockMessage.Kind
+    GIVE_UP: LockMessage.Kind
+    KEEP: LockMessage.Kind
+    LOST: LockMessage.Kind
+    WANTED: LockMessage.Kind
+    READY: LockMessage.Kind
+    WELCOME: LockMessage.Kind
+    class Wanted(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        WAIT: _ClassVar[LockMessage.Wanted]
+        NOWAIT: _ClassVar[LockMessage.Wanted]
+        SKIP: _ClassVar[LockMessage.Wanted]
+    WAIT: LockMessage.Wanted
+    NOWAIT: LockMessage.Wanted
+    SKIP: LockMessage.Wanted
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    LONGEST_MS_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
+    TAKEN_FIELD_NUMBER: _ClassVar[int]
+    UNLOCKED_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    HELD_MS_FIELD_NUMBER: _ClassVar[int]
+    ROWS_ARE_FREE_FIELD_NUMBER: _ClassVar[int]
+    LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
+    token: bytes
+    kind: LockMessage.Kind
+    index: int
+    longest_ms: int
+    rows: bytes
+    request: int
+    wanted: LockMessage.Wanted
+    taken: _containers.RepeatedScalarFieldContainer[int]
+    unlocked: int
+    holder: str
+    held_ms: int
+    rows_are_free: bool
+    locked_tables: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class CopyPart(_message.Message):
+    __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    META_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    INDEX_MIN_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
+    COMPARED_FIELD_NUMBER: _ClassVar[int]
+    RESYNC_FIELD_NUMBER: _ClassVar[int]
+    name: bytes
+    offset: int
+    size: int
+    digest: bytes
+    meta: bytes
+    data: bytes
+    index_min: int
+    refusal: str
+    until_ms: int
+    compared: int
+    resync: bool
+    def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., refusal: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ...) -> None: ...
+
+class MemberFacts(_message.Message):
+    __slots__ = ("term", "last_index", "members", "level", "held", "url", "write_lock")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    last_index: int
+    members: _containers.RepeatedCompositeFieldContainer[MemberFact]
+    level: int
+    held: int
+    url: str
+    write_lock: bool
+    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberFact, _Mapping]]] = ..., level: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ..., write_lock: bool = ...) -> None: ...
+
+class MemberFact(_message.Message):
+    __slots__ = ("id", "match_index", "last_contact_ms", "copy_from")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
+    LAST_CONTACT_MS_FIELD_NUMBER: _ClassVar[int]
+    COPY_FROM_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    match_index: int
+    last_contact_ms: int
+    copy_from: int
+    def __init__(self, id: _Optional[str] = ..., match_index: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., copy_from: _Optional[int] = ...) -> None: ...
+
+class Join(_message.Message):
+    __slots__ = ("url", "observer", "if_expected", "index", "versions", "level")
+    class VersionsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    URL_FIELD_NUMBER: _ClassVar[int]
+    OBSERVER_FIELD_NUMBER: _ClassVar[int]
+    IF_EXPECTED_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    url: str
+    observer: bool
+    if_expected: bool
+    index: int
+    versions: _containers.ScalarMap[str, str]
+    level: int
+    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., if_expected: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., level: _Optional[int] = ...) -> None: ...
+
+class Fragment(_message.Message):
+    __slots__ = ("digest", "offset", "size", "data", "received")
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    digest: bytes
+    offset: int
+    size: int
+    data: bytes
+    received: int
+    def __init__(self, digest: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., data: _Optional[bytes] = ..., received: _Optional[int] = ...) -> None: ...

@@ -1,0 +1,238 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class Request(_message.Message):
+    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "lease_keys", "get_status", "take_turn", "end_turn", "keep_turn")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    HELLO_FIELD_NUMBER: _ClassVar[int]
+    PROPOSE_FIELD_NUMBER: _ClassVar[int]
+    REFRESH_FIELD_NUMBER: _ClassVar[int]
+    LEASE_KEYS_FIELD_NUMBER: _ClassVar[int]
+    GET_STATUS_FIELD_NUMBER: _ClassVar[int]
+    TAKE_TURN_FIELD_NUMBER: _ClassVar[int]
+    END_TURN_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TURN_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    timeout_ms: int
+    hello: Hello
+    propose: Propose
+    refresh: Refresh
+    lease_keys: LeaseKeys
+    get_status: GetStatus
+    take_turn: LockRequest
+    end_turn: Unlock
+    keep_turn: KeepLock
+    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., lease_keys: _Optional[_Union[LeaseKeys, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., take_turn: _Optional[_Union[LockRequest, _Mapping]] = ..., end_turn: _Optional[_Union[Unlock, _Mapping]] = ..., keep_turn: _Optional[_Union[KeepLock, _Mapping]] = ...) -> None: ...
+
+class Hello(_message.Message):
+    __slots__ = ("version", "group", "database", "cluster_id")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    group: str
+    database: str
+    cluster_id: bytes
+    def __init__(self, version: _Optional[int] = ..., group: _Optional[str] = ..., database: _Optional[str] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
+
+class Propose(_message.Message):
+    __slots__ = ("proposal_id", "command", "may_send_back")
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    MAY_SEND_BACK_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    command: bytes
+    may_send_back: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., may_send_back: bool = ...) -> None: ...
+
+class Refresh(_message.Message):
+    __slots__ = ("by_entry",)
+    BY_ENTRY_FIELD_NUMBER: _ClassVar[int]
+    by_entry: bool
+    def __init__(self, by_entry: bool = ...) -> None: ...
+
+class LeaseKeys(_message.Message):
+    __slots__ = ("table", "count", "after", "above", "exact")
+    TABLE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    ABOVE_FIELD_NUMBER: _ClassVar[int]
+    EXACT_FIELD_NUMBER: _ClassVar[int]
+    table: str
+    count: int
+    after: int
+    above: int
+    exact: bool
+    def __init__(self, table: _Optional[str] = ..., count: _Optional[int] = ..., after: _Optional[int] = ..., above: _Optional[int] = ..., exact: bool = ...) -> None: ...
+
+class GetStatus(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class LockRequest(_message.Message):
+    __slots__ = ("proposal_id", "longest_ms", "rows", "wanted", "at_once", "patience_ms", "optional", "silence_ms", "holder")
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    LONGEST_MS_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
+    AT_ONCE_FIELD_NUMBER: _ClassVar[int]
+    PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    OPTIONAL_FIELD_NUMBER: _ClassVar[int]
+    SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    longest_ms: int
+    rows: bytes
+    wanted: int
+    at_once: bool
+    patience_ms: int
+    optional: bool
+    silence_ms: int
+    holder: str
+    def __init__(self, proposal_id: _Optional[bytes] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., patience_ms: _Optional[int] = ..., optional: bool = ..., silence_ms: _Optional[int] = ..., holder: _Optional[str] = ...) -> None: ...
+
+class Unlock(_message.Message):
+    __slots__ = ("proposal_id", "keep_rows")
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    KEEP_ROWS_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    keep_rows: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., keep_rows: bool = ...) -> None: ...
+
+class KeepLock(_message.Message):
+    __slots__ = ("proposal_id",)
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    def __init__(self, proposal_id: _Optional[bytes] = ...) -> None: ...
+
+class Answer(_message.Message):
+    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "keys", "status", "refusal", "turn", "level", "time_may_lag")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    WELCOME_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    REFRESHED_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    TURN_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    TIME_MAY_LAG_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    cluster_time_ms: int
+    welcome: Welcome
+    outcome: Outcome
+    refreshed: Refreshed
+    keys: Keys
+    status: Status
+    refusal: Refusal
+    turn: LockState
+    level: int
+    time_may_lag: bool
+    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., keys: _Optional[_Union[Keys, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., turn: _Optional[_Union[LockState, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
+
+class Welcome(_message.Message):
+    __slots__ = ("cluster_id", "node_id", "transaction_bytes_max")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TRANSACTION_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    node_id: str
+    transaction_bytes_max: int
+    def __init__(self, cluster_id: _Optional[bytes] = ..., node_id: _Optional[str] = ..., transaction_bytes_max: _Optional[int] = ...) -> None: ...
+
+class Outcome(_message.Message):
+    __slots__ = ("verdict", "log_index", "winner_index")
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
+    WINNER_INDEX_FIELD_NUMBER: _ClassVar[int]
+    verdict: bytes
+    log_index: int
+    winner_index: int
+    def __init__(self, verdict: _Optional[bytes] = ..., log_index: _Optional[int] = ..., winner_index: _Optional[int] = ...) -> None: ...
+
+class Refreshed(_message.Message):
+    __slots__ = ("applied_index",)
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    applied_index: int
+    def __init__(self, applied_index: _Optional[int] = ...) -> None: ...
+
+class KeyRange(_message.Message):
+    __slots__ = ("first", "count")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    count: int
+    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
+
+class Keys(_message.Message):
+    __slots__ = ("range",)
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    range: KeyRange
+    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ...) -> None: ...
+
+class Status(_message.Message):
+    __slots__ = ("json",)
+    JSON_FIELD_NUMBER: _ClassVar[int]
+    json: str
+    def __init__(self, json: _Optional[str] = ...) -> None: ...
+
+class LockState(_message.Message):
+    __slots__ = ("begun", "index", "taken", "waiting", "wanted", "why", "stopping", "locked_tables")
+    BEGUN_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TAKEN_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    STOPPING_FIELD_NUMBER: _ClassVar[int]
+    LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
+    begun: bool
+    index: int
+    taken: _containers.RepeatedScalarFieldContainer[int]
+    waiting: bool
+    wanted: bool
+    why: str
+    stopping: bool
+    locked_tables: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, begun: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., why: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Refusal(_message.Message):
+    __slots__ = ("reason", "message")
+    class Reason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNSPECIFIED: _ClassVar[Refusal.Reason]
+        UNAVAILABLE: _ClassVar[Refusal.Reason]
+        UNCERTAIN: _ClassVar[Refusal.Reason]
+        TOO_LARGE: _ClassVar[Refusal.Reason]
+        WRONG_DATABASE: _ClassVar[Refusal.Reason]
+        BUSY: _ClassVar[Refusal.Reason]
+        STOPPING: _ClassVar[Refusal.Reason]
+        MALFORMED: _ClassVar[Refusal.Reason]
+        STOPPED_APPLYING: _ClassVar[Refusal.Reason]
+        NOT_POSSIBLE: _ClassVar[Refusal.Reason]
+        LOCKED: _ClassVar[Refusal.Reason]
+    UNSPECIFIED: Refusal.Reason
+    UNAVAILABLE: Refusal.Reason
+    UNCERTAIN: Refusal.Reason
+    TOO_LARGE: Refusal.Reason
+    WRONG_DATABASE: Refusal.Reason
+    BUSY: Refusal.Reason
+    STOPPING: Refusal.Reason
+    MALFORMED: Refusal.Reason
+    STOPPED_APPLYING: Refusal.Reason
+    NOT_POSSIBLE: Refusal.Reason
+    LOCKED: Refusal.Reason
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    reason: Refusal.Reason
+    message: str
+    def __init__(self, reason: _Optional[_Union[Refusal.Reason, str]] = ..., message: _Optional[str] = ...) -> None: ...

@@ -1,0 +1,147 @@
+"""Which claimed rows a command writes, and claims as they travel."""
+
+from __future__ import annotations
+
+import msgpack
+import pytest
+
+from raftdjango.entries import (
+    Barrier,
+    BlindDelete,
+    BlindInsert,
+    BlindUpdate,
+    ChangeWhere,
+    Command,
+    Delete,
+    Insert,
+    KeyLease,
+    LockedRow,
+    MalformedCommand,
+    Operation,
+    Pins,
+    Restore,
+    Stage,
+    Statement,
+    Table,
+    Update,
+    ValidatedRead,
+    WriteSet,
+    encode_command,
+)
+from raftdjango.entries.locked_rows import (
+    decode_locked_rows,
+    encode_locked_rows,
+    is_write,
+    place_of,
+    written,
+)
+
+SEATS = Table("seat", ("id", "room", "row", "taken"), (0,))
+PAIRS = Table("pair", ("note", "b", "a"), (2, 1))
+OTHER = Table("other", ("id", "room", "row"), (0,))
+KEY: tuple[str, ...] = ()
+PLACE = ("room", "row")
+BEFORE = b"x" * 16
+
+
+def command(*operations: Operation) -> bytes:
+    return encode_command(Command(b"id", 0, WriteSet(1, operations)))
+
+
+def seat(key: int) -> LockedRow:
+    return LockedRow("seat", (), (key,))
+
+
+def at(room: object, row: object) -> LockedRow:
+    return LockedRow("seat", PLACE, (room, row))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("operation", "expected"),
+    [
+        (Insert(SEATS, (7, "A", 3, 0)), [seat(7), at("A", 3)]),
+        (Update(SEATS, (7,), BEFORE, ((3, 1),)), [seat(7)]),
+        (Update(SEATS, (7,), BEFORE, ((2, 4), (1, "B"))), [seat(7), at("B", 4)]),
+        (Update(SEATS, (7,), BEFORE, ((2, 4),)), [seat(7)]),
+        (Update(SEATS, (7,), BEFORE, ((0, 8),)), [seat(7), seat(8)]),
+        (Update(SEATS, (7,), BEFORE, ()), []),
+        (ValidatedRead(SEATS, (7,), BEFORE), []),
+        (Delete(SEATS, (7,), BEFORE), [seat(7)]),
+        (BlindInsert(SEATS, (2, 1), (3, "A")), [at("A", 3)]),
+        (BlindInsert(SEATS, (3, 2, 1, 0), (0, 3, "A", 7)), [seat(7), at("A", 3)]),
+        (BlindUpdate(SEATS, ((7,), (300,)), ((3, 1),)), [seat(7), seat(300)]),
+        (BlindDelete(SEATS, ((7,), (8,))), [seat(7), seat(8)]),
+        (Insert(OTHER, (7, "A", 3)), []),
+    ],
+)
+def test_what_an_operation_writes(operation: Operation, expected: list[LockedRow]) -> None:
+    found = written(command(operation), {"seat": [KEY, PLACE], "absent": [KEY]})
+    assert found is not None
+    assert sorted(found) == sorted(map(place_of, expected))
+
+
+def test_a_key_of_several_columns_is_in_the_keys_order() -> None:
+    found = written(command(Insert(PAIRS, ("text", "b", "a"))), {"pair": [KEY]})
+    assert found == [place_of(LockedRow("pair", (), ("a", "b")))]
+
+
+def test_columns_that_the_write_set_does_not_have_are_not_found() -> None:
+    assert written(command(Insert(OTHER, (7, "A", 3))), {"other": [("gone",)]}) == []
+
+
+def test_only_the_applier_knows_the_rows_of_a_condition() -> None:
+    claimed = {"seat": [KEY]}
+    assert written(command(ChangeWhere(SEATS, (), "", ())), claimed) is None
+    assert written(command(ChangeWhere(OTHER, (), "", ())), claimed) == []
+    assert written(b"\xff\xff", claimed) == []
+
+
+def test_many_rows_and_rows_beside_statements_are_known() -> None:
+    ddl = Statement("CREATE TABLE x (y)", (), Pins(b"\0" * 16, "2026-01-01 00:00:00.000"))
+    deletes = [Delete(SEATS, (key,), BEFORE) for key in range(2000)]
+    inserts = [Insert(SEATS, (key, "A", key, 0)) for key in range(2000, 4000)]
+    found = written(command(ddl, *deletes, *inserts), {"seat": [KEY]})
+    assert found is not None
+    assert set(found) >= {place_of(seat(key)) for key in range(2000)}
+    assert written(command(ddl), {"seat": [KEY]}) == []
+
+
+def test_what_is_no_write_set_writes_no_rows() -> None:
+    for body in (Barrier(), KeyLease("seat", 16)):
+        other = encode_command(Command(b"id", 0, body))
+        assert written(other, {"seat": [KEY]}) == []
+
+
+@pytest.mark.parametrize("expires_at_ms", [0, 1, 2**62])
+@pytest.mark.parametrize("proposal_id", [b"i", b"\xff" * 64])
+def test_writes_are_known_by_their_first_bytes(proposal_id: bytes, expires_at_ms: int) -> None:
+    writes = WriteSet(1, (Delete(SEATS, (1,), BEFORE),)), KeyLease("seat", 16), Restore(b"d" * 32)
+    for body in (*writes, Barrier(), Stage(0, ((1, "a"),))):
+        encoded = encode_command(Command(proposal_id, expires_at_ms, body))
+        assert is_write(encoded) == (body in writes)
+    assert is_write(b"\xff\xff")
+
+
+def test_claims_travel_in_their_order() -> None:
+    claims = [seat(1), seat(2), at("A", None), seat(3), LockedRow("pair", (), ("a", b"\0", 1.5))]
+    assert decode_locked_rows(encode_locked_rows(claims)) == list(map(place_of, claims))
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        5,
+        [5],
+        [["seat", []]],
+        [["seat", [], [5]]],
+        [["seat", [5], [b"x"]]],
+        [[b"seat", [], [b"x"]]],
+        [["seat", [], [[]]]],
+        {"seat": 1},
+    ],
+)
+def test_what_is_no_claims_is_refused(wrong: object) -> None:
+    with pytest.raises(MalformedCommand):
+        decode_locked_rows(msgpack.packb(wrong))
+    with pytest.raises(MalformedCommand):
+        decode_locked_rows(b"\xc1")

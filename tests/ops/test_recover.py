@@ -1,0 +1,96 @@
+"""`raftctl recover`: ended at any step, the next run finishes it, and nothing that the log held is lost."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftdjango.node.errors import StartRefused
+from raftdjango.ops import recover as recovering
+from raftdjango.ops.members import CommandRefused
+from raftdjango.ops.recover import look, recover, stopped_node
+from tests.node.nodes import GROUP, Cluster, make_table
+from tests.node.test_compaction import Notes
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    """Of three, of which all are down; n1 is what is left."""
+    with Cluster(3) as cluster:
+        cluster.start()
+        cluster.leader()
+        cluster.version = make_table(cluster.client("n1"))
+        cluster.level()
+        Notes(cluster, "n1").write(3)
+        for name in cluster.names:
+            cluster.crash(name)
+        monkeypatch.setattr(recovering, "get_settings", lambda: cluster.settings("n1"))
+        monkeypatch.setattr(recovering, "database_path", lambda alias: cluster.database("n1"))
+        monkeypatch.setattr(recovering, "group_of", lambda alias: GROUP)
+        yield cluster
+
+
+def run() -> Path | None:
+    with stopped_node():
+        return recover(look(GROUP))
+
+
+def assert_goes_on(cluster: Cluster) -> None:
+    cluster.start("n1")
+    assert cluster.leader(["n1"]) == "n1"
+    client = cluster.client("n1")
+    notes = Notes(cluster, "n1")
+    notes.client, notes.written = client, 3
+    notes.write(1)
+    assert [key for key, _ in cluster.rows("n1")] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("step", range(4))
+def test_ended_in_the_middle_it_is_finished_by_the_next_run(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
+    """Before the database belongs to the new cluster, and before each of the folders moves."""
+    renamed: list[Path] = []
+
+    def end(*arguments: Any) -> Any:
+        raise OSError("ended here")
+
+    def rename(self: Path, target: Path) -> Any:
+        renamed.append(self)
+        return end() if len(renamed) == step else Path.replace(self, target)
+
+    with monkeypatch.context() as patch:
+        if step == 0:
+            patch.setattr(recovering, "_name_cluster", end)
+        elif step < 3:
+            patch.setattr(Path, "rename", rename)
+        else:
+            patch.setattr(recovering, "sync_folder", end)
+        with pytest.raises(CommandRefused, match="ended here"):
+            run()
+    if step in {1, 2}:
+        with pytest.raises(StartRefused):
+            cluster.start("n1")
+    run()
+    assert_goes_on(cluster)
+
+
+def test_what_the_log_alone_holds_comes_too(cluster: Cluster, tmp_path: Path) -> None:
+    """A database that a power cut has set back, and entries that no majority had confirmed."""
+    for path in cluster.folder.glob("n1.db*"):
+        path.unlink()
+    with pytest.raises(CommandRefused, match="no database of a cluster"):
+        look(GROUP)
+    shutil.copy(cluster.database("n2"), cluster.database("n1"))
+    found = look(GROUP)
+    assert found.last_index >= found.applied_index
+    assert found.last_term > 0
+    assert set(found.others) == {"n2", "n3"}
+    left = run()
+    assert left is not None
+    assert (left / "log").is_dir()
+    assert_goes_on(cluster)

@@ -1,0 +1,78 @@
+"""Backups in one of the project's storages: whole, under the name that was asked for, or not at all."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.files.storage import FileSystemStorage
+
+from raftdjango.ops.backup_storage import check_free, fetched, find_storage, put
+from raftdjango.ops.members import CommandRefused
+
+CONTENT = bytes(range(256)) * 10_000
+
+
+def quiet(done: int, total: int) -> None:
+    """Ignore progress reports."""
+
+
+class Damaging(FileSystemStorage):
+    """Loses the end of what it is given."""
+
+    def _save(self, name: str, content: Any) -> str:
+        name = super()._save(name, content)
+        Path(self.path(name)).write_bytes(CONTENT[:-1])
+        return name
+
+
+@pytest.fixture(autouse=True)
+def folder(settings: Any, tmp_path: Path) -> Path:
+    def storage(name: str) -> dict[str, Any]:
+        return {"BACKEND": name, "OPTIONS": {"location": tmp_path / "there"}}
+
+    settings.STORAGES = {
+        **settings.STORAGES,
+        "backups": storage("django.core.files.storage.FileSystemStorage"),
+        "damaging": storage(f"{__name__}.Damaging"),
+    }
+    (tmp_path / "file").write_bytes(CONTENT)
+    return tmp_path
+
+
+def test_there_and_back(folder: Path) -> None:
+    storage, told = find_storage("backups"), []
+    check_free(storage, "weekly/a")
+    sending = lambda done, total: told.append((done, total))  # noqa: E731
+    assert put(storage, "weekly/a", folder / "file", sending, quiet) == "weekly/a"
+    assert told[-1] == (len(CONTENT), len(CONTENT))
+    with fetched(storage, "weekly/a", quiet) as path:
+        assert path.read_bytes() == CONTENT
+    assert not path.exists()
+    with pytest.raises(CommandRefused, match="there already"):
+        check_free(storage, "weekly/a")
+
+
+def test_what_was_damaged_does_not_stay(folder: Path) -> None:
+    with pytest.raises(CommandRefused, match="damaged on its way"):
+        put(find_storage("damaging"), "a", folder / "file", quiet, quiet)
+    assert not list((folder / "there").iterdir())
+
+
+@pytest.mark.parametrize(
+    ("alias", "told"),
+    [("default", "visitors.*backups, damaging"), ("none", "backups, damaging")],
+)
+def test_other_storages(alias: str, told: str) -> None:
+    with pytest.raises(CommandRefused, match=told):
+        find_storage(alias)
+
+
+@pytest.mark.parametrize("name", ["../a", "none"])
+def test_errors_of_a_storage(name: str) -> None:
+    with (
+        pytest.raises(CommandRefused, match="storage failed"),
+        fetched(find_storage("backups"), name, quiet),
+    ):
+        pass

@@ -1,0 +1,15 @@
+"""Quotes identifiers for SQL text, and takes the quotes off again."""
+
+from __future__ import annotations
+
+
+def quote(name: str) -> str:
+    """Return `name` as a quoted identifier."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def unquote(text: str) -> str:
+    """Return the content of an identifier or string in any of SQLite's four kinds of quotes."""
+    if text[0] == "[":
+        return text[1:-1]
+    return text[1:-1].replace(text[0] * 2, text[0])

@@ -1,0 +1,121 @@
+"""Splits SQL text into tokens, by the rules of `sqlite3GetToken()` in SQLite's tokenize.c.
+
+Tokens are produced on demand and in linear time, so a caller that needs only the first words of a
+huge statement pays only for those. Django's placeholder `%s` is two tokens, `%` and `s`.
+
+What a node accepts in a log entry depends on these rules (see `determinism.py`), so they must not
+follow the version of SQLite that happens to be installed.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import Enum
+from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftdjango.sql.quoting import unquote
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+class TokenKind(Enum):
+    """The lexical class of a token."""
+
+    WORD = "word"
+    """A keyword, or an identifier without quotes."""
+    QUOTED_NAME = "quoted_name"
+    """An identifier in double quotes, backticks or square brackets."""
+    STRING = "string"
+    BLOB = "blob"
+    NUMBER = "number"
+    PARAMETER = "parameter"
+    """`?`, `?1`, `:name`, `@name` or `$name`."""
+    OPERATOR = "operator"
+    """An operator or a punctuation mark."""
+    ILLEGAL = "illegal"
+    """Text that SQLite rejects as an unrecognized token."""
+
+
+class Token(NamedTuple):
+    """One token of an SQL text."""
+
+    kind: TokenKind
+    text: str
+    """The token as it is written, quotes included."""
+    start: int
+    """The offset of the token in the SQL text."""
+    symbol: str
+    """The text to compare with keywords and punctuation, such as "SELECT" or "(".
+
+    It is in upper case for an ASCII word, unchanged for an operator, and empty for any other token.
+    """
+
+    @property
+    def end(self) -> int:
+        """The offset of the first character after the token."""
+        return self.start + len(self.text)
+
+    @property
+    def unquoted(self) -> str:
+        """The content of a string or quoted name, or the text of any other token."""
+        is_quoted = self.kind is TokenKind.QUOTED_NAME or self.kind is TokenKind.STRING
+        return unquote(self.text) if is_quoted else self.text
+
+    @property
+    def is_identifier(self) -> bool:
+        """Whether the token is a word or a quoted name."""
+        return self.kind is TokenKind.WORD or self.kind is TokenKind.QUOTED_NAME
+
+
+NO_TOKEN = Token(TokenKind.ILLEGAL, "", 0, "")
+"""A stand-in for the token before the first or after the last."""
+
+QUOTED_NAME_PATTERN = r'"[^"]*+(?:""[^"]*+)*+"'
+"""A regular expression for a name in double quotes, which is how Django writes every name."""
+
+# Every character beyond ASCII may be part of an identifier. The classes list what is excluded,
+# because a range up to U+10FFFF takes 50 times as long to compile.
+_FIRST = r"[^\x00-@\[-^`{-\x7f]"
+_REST = r"[^\x00-\#%-/:-@\[-^`{-\x7f]"
+_NUMBER = r"""(?>0[xX][0-9a-fA-F][0-9a-fA-F_]*
+    | (?:\d[\d_]*(?:\.[\d_]*)? | \.\d[\d_]*) (?:[eE][+-]?\d[\d_]*)?)"""
+_NAMED_PARAMETER = rf"[$@:\#](?:::)*+{_REST}(?:{_REST}|::)*+"
+_TOKEN = re.compile(
+    rf"""
+    (?:[ \t\n\f\r]\s*+ | \ufeff | --[^\n]*+ | /\*(?:.*?\*/|.+))*+
+    (?: (?P<word>(?![xX]'){_FIRST}{_REST}*+)
+      | (?P<quoted_name>{QUOTED_NAME_PATTERN} | `[^`]*+(?:``[^`]*+)*+` | \[[^\]]*+\])
+      | (?P<operator>->>? | <[=><] | >[=>] | [=!]= | \|\| | [-(),;+*/%=<>|&~] | \.(?!\d))
+      | (?P<string>'[^']*+(?:''[^']*+)*+')
+      | (?P<number>{_NUMBER}(?!{_REST}))
+      | (?P<parameter>\?\d*+ | {_NAMED_PARAMETER}(?:\([^\s)]*+\) | (?!\()))
+      | (?P<blob>[xX]'(?:[0-9a-fA-F][0-9a-fA-F])*+')
+      | (?P<illegal>['"`\[].* | [xX]'[^']*+'? | {_NUMBER}{_REST}++
+          | {_NAMED_PARAMETER}\([^\s)]*+ | [$@:\#](?:::)*+ | .)
+      | \Z
+    )""",
+    re.VERBOSE | re.DOTALL | re.ASCII,
+)
+_KINDS = {kind.value: kind for kind in TokenKind}
+
+
+def tokenize(sql: str) -> Iterator[Token]:
+    """Yield the tokens of `sql`, without comments and white space."""
+    for match in _TOKEN.finditer(sql):
+        group = match.lastgroup
+        if group is None:
+            return
+        text = match[group]
+        if group == "word":
+            symbol = text.upper() if text.isascii() else ""
+        else:
+            symbol = text if group == "operator" else ""
+        yield Token(_KINDS[group], text, match.start(group), symbol)
+
+
+@lru_cache(maxsize=1024)
+def has_keyword(sql: str, keyword: str) -> bool:
+    """Return whether `sql` has the upper-case `keyword` outside quotes and comments."""
+    return any(token.symbol == keyword for token in tokenize(sql))

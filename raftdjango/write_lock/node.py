@@ -11,10 +11,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.node.limits import LOCK_BYTES_MAX, LOCKING_MAX
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.worker_pb2 import LockState
 from raftdjango.write_lock.leader import SILENCE_S, LeaderView, LockKeeper
+from raftdjango.write_lock.limits import LOCK_BYTES_MAX, LOCKING_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import OperationalError
 
-from raftdjango.client import INTERRUPTED, LockedOut, Outcome
 from raftdjango.client import pool as idle
+from raftdjango.client.interface import INTERRUPTED, LockedOut, Outcome
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.node_down import GRACE_S, Absence, never_answers, other_user
 from raftdjango.client.stream import ConnectionLost, Stream

@@ -1,0 +1,94 @@
+"""The operations that a worker can ask of its raftnode, and their results."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+from raftdjango.entries.immutable import immutable
+
+if TYPE_CHECKING:
+    from raftdjango.client.uncertain import Uncertain
+    from raftdjango.entries import Verdict
+    from raftdjango.wire.worker_pb2 import LockRequest, LockState
+
+INTERRUPTED = (
+    "A signal handler used the database connection while that waited for the raftnode, so this "
+    "call was refused. Set a flag in the handler, and write after it has returned."
+)
+
+
+class LockedOut(Exception):
+    """The leader did not append a proposal, because another transaction holds a lock it needs."""
+
+
+@immutable
+class Outcome:
+    """The result of a proposal. A client returns it once the local database has applied it."""
+
+    verdict: Verdict
+    log_index: int
+    winner_index: int = 0
+    """After a conflict, a hint: the log index from which the local database shows the winner."""
+    final: bool = False
+    """Whether a conflict must reach the project's code, although a replay might succeed."""
+
+
+class NodeClient(Protocol):
+    """A client of the local raftnode. Each database connection has its own, for one thread."""
+
+    transaction_bytes_max: int
+    """The size of the largest encoded command that the node accepts."""
+
+    def cluster_time_ms(self) -> int:
+        """Return an estimate of the current cluster time, from which to compute `expires_at_ms`.
+
+        If the node has just started, wait until it has caught up, or raise `ClusterUnavailable`.
+        """
+
+    def level(self) -> int:
+        """Return the cluster's level, as far as this node has applied the log.
+
+        The level limits what a proposal may contain: see docs/internals/formats.md.
+        """
+
+    def propose(
+        self,
+        proposal_id: bytes,
+        command: bytes,
+        *,
+        timeout_s: float,
+        may_send_back: bool = False,
+    ) -> Outcome:
+        """Propose a command, and wait until this node has applied its entry.
+
+        If the node restarts before the timeout, propose it again under the same id. Raise
+        `ClusterUnavailable`, `CommitUncertain` or `TransactionTooLarge` on failure. With
+        `may_send_back`, raise `LockedOut` if another transaction holds a lock that it needs.
+        """
+
+    def refresh(self, *, timeout_s: float) -> int:
+        """Wait until this node has applied all that is committed now. Return its applied index."""
+
+    def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
+        """Request row locks or the write lock, as `wire/worker.proto` describes.
+
+        Raise `ClusterUnavailable` if no raftnode answers in time, or if it accepts no writes.
+        """
+
+    def keep(self, token: bytes) -> LockState:
+        """Tell the node that the holder of the write lock is alive, and return the lock's state.
+
+        The call may come from another client than the one that requested the lock.
+        """
+
+    def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
+        """Release the locks of a transaction whose proposal has not released them."""
+
+    def resolve(self, uncertain: Uncertain, *, timeout_s: float) -> bool | None:
+        """Find out whether a proposal from any node was applied: see `CommitUncertain.resolve`."""
+
+    def status(self, *, timeout_s: float) -> dict[str, Any]:
+        """Return the node's status, as `raftctl status --json` prints it."""
+
+    def close(self) -> None:
+        """Release the connection. The client reconnects if it is used again."""

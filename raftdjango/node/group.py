@@ -33,7 +33,7 @@ from raftdjango.node.limits import (
 )
 from raftdjango.node.membership import Membership
 from raftdjango.node.proposals.forwarded import Forwards
-from raftdjango.node.proposals.leader import Intake, NotAppended, Placement
+from raftdjango.node.proposals.leader import Intake
 from raftdjango.node.proposals.pending import SWEEP_S, Proposals, Reason, Refusal
 from raftdjango.node.raft.applier_runner import ApplierRunner
 from raftdjango.node.raft.compaction import Compaction
@@ -49,6 +49,7 @@ from raftdjango.node.verify.compare import Comparing
 from raftdjango.node.worker_socket.server import Channel
 from raftdjango.node.worker_socket.sessions import WorkerSession
 from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts
+from raftdjango.wire.placement import NotAppended, Placement
 from raftdjango.write_lock.node import Locks
 
 if TYPE_CHECKING:

@@ -29,14 +29,6 @@ CHANNEL_REQUESTS_MAX = 256
 
 REFRESHES_MAX = 8192
 """Waiters for a read index; they share rounds, so each costs a callback only."""
-LOCKING_MAX = 8192
-"""Transactions that have locks or wait for them, at the leader and on each node; more are refused."""
-LOCKED_ROWS_MAX = 5000
-"""Rows that one request may lock: at the leader each takes a microsecond or two of the loop."""
-LOCKED_ROWS_TOTAL_MAX = 200_000
-"""Rows that all transactions have or wait for, at the leader."""
-LOCK_BYTES_MAX = 512 * 1024
-"""Bytes of the rows in one request."""
 HELD_FORWARDS_MAX = 4096
 """Other nodes' proposals that a leader keeps until a lock is free; beyond it, it answers busy."""
 HELD_BYTES_MAX = 64 * 1024 * 1024

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import KeyLease, MalformedCommand, Wanted, decode_command, member_name
 from raftdjango.entries.locked_rows import Place, decode_locked_rows, is_write
-from raftdjango.node.proposals.leader import NotAppended
 from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.wire.placement import NotAppended
 from raftdjango.write_lock.limits import LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX, LOCKING_MAX
 from raftdjango.write_lock.rows import Answer, RowLocks
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from raftdjango.applier import Applied
 from raftdjango.entries import Verdict, VerdictKind
-from raftdjango.node.proposals.leader import NotAppended, Placement
 from raftdjango.node.proposals.pending import Proposals
 from raftdjango.node.raft.applier_runner import AppliedBatch
+from raftdjango.wire.placement import NotAppended, Placement
 
 
 class GroupView:

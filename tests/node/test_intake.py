@@ -6,7 +6,8 @@ import pytest
 
 from raftcore import NotLeader, ProposalRefused
 from raftdjango.node.proposals import leader as module
-from raftdjango.node.proposals.leader import Intake, NotAppended
+from raftdjango.node.proposals.leader import Intake
+from raftdjango.wire.placement import NotAppended
 
 
 class Core:

@@ -6,8 +6,8 @@ import pytest
 
 from raftdjango.applier import Applied
 from raftdjango.node.proposals import pending as module
-from raftdjango.node.proposals.leader import NotAppended
 from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.wire.placement import NotAppended
 from tests.node.group_view import GroupView
 
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftcore.types import Role
 from raftdjango.node.limits import HELD_BYTES_MAX, HELD_FORWARDS_MAX
-from raftdjango.node.proposals.leader import NotAppended, Placement
 from raftdjango.wire.peer_pb2 import ForwardAnswer
+from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
     from raftdjango.node.transport.port import Forward, PeerTransport

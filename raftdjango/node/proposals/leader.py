@@ -8,32 +8,16 @@ first (it was restarted, or the worker has changed nodes), and only an entry bri
 
 from __future__ import annotations
 
-from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
 from raftcore import NotLeader, ProposalRefused
 from raftdjango.node.limits import RECENT_IDS_MAX
+from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 PROPOSAL_ID_BYTES_MAX = 64
-
-
-class NotAppended(Enum):
-    """Why the leader did not append; the names are those of `ForwardAnswer.Result`."""
-
-    BUSY = "busy"
-    TRANSFERRING = "transferring"
-    TOO_LARGE = "too large"
-    NOT_LEADER = "not leader"
-    HELD = "held"
-    """The leader keeps it until a lock is free; no other node is told."""
-    LOCKED = "locked"
-
-
-Placement = tuple[int, int] | NotAppended
-"""(index, term) where the command was appended, or why not."""
 
 
 class Proposer(Protocol):
@@ -98,6 +82,3 @@ class Intake:
         self._recent[proposal_id] = placed
         if len(self._recent) > RECENT_IDS_MAX:
             del self._recent[next(iter(self._recent))]
-
-
-Refused = NotAppended  # Its name in earlier releases.

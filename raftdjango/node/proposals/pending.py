@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Protocol
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, encode_command
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
-from raftdjango.node.proposals.leader import NotAppended, Placement
 from raftdjango.wire import worker_pb2
+from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
     from raftdjango.applier import Applied

@@ -1,4 +1,4 @@
-"""Peers are known by their signature, people as Django staff."""
+"""Authenticates peers by their signatures, and people as users of the Django project."""
 
 from __future__ import annotations
 
@@ -23,11 +23,10 @@ SIGNED = f"{SCHEME} "
 
 
 @dataclass(frozen=True, slots=True)
-class NodeIdentity:
-    """`request.user` of a peer's request: what it proved to be."""
+class PeerUser:
+    """The `request.user` of a request that a peer has signed."""
 
     node_id: str
-    envelope: Envelope
     is_authenticated = True
     is_active = True
     is_staff = False
@@ -37,7 +36,7 @@ class NodeIdentity:
 
 
 def find_group(request: HttpRequest, name: str) -> ServedGroup:
-    """A group of the node that serves `request`."""
+    """Return the named group of the node that serves the request, or raise a 404 error."""
     groups = request.META[REQUEST_KEY].node.groups
     try:
         return groups[name]  # type: ignore[no-any-return]
@@ -46,14 +45,14 @@ def find_group(request: HttpRequest, name: str) -> ServedGroup:
 
 
 def group_of_request(request: Request) -> ServedGroup:
-    """The group in the request's path."""
+    """Return the group that the request's path names."""
     return find_group(request._request, request.parser_context["kwargs"]["group"])
 
 
 def verify(request: HttpRequest, transport: Transport) -> Envelope:
-    """The peer that signed `request`: header `Authorization: Raft ...`, over path and body.
+    """Check the request's `Authorization: Raft ...` header against its path and body.
 
-    Raises `SignatureRefused`.
+    Return the header's fields, or raise `SignatureRefused`.
     """
     header = request.META.get("HTTP_AUTHORIZATION", "")
     if not header.startswith(SIGNED):
@@ -62,18 +61,20 @@ def verify(request: HttpRequest, transport: Transport) -> Envelope:
 
 
 class PeerAuthentication(BaseAuthentication):
-    """A peer, by its signature."""
+    """Authenticates a peer by its signature."""
 
-    def authenticate(self, request: Request) -> tuple[NodeIdentity, Envelope] | None:
-        """The peer; None without such a header.  Raises `SignatureRefused`."""
-        plain = request._request
-        if not plain.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNED):
+    def authenticate(self, request: Request) -> tuple[PeerUser, Envelope] | None:
+        """Return the peer, or None for an unsigned request. A bad signature raises
+        `SignatureRefused`.
+        """
+        http_request = request._request
+        if not http_request.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNED):
             return None
-        envelope = verify(plain, group_of_request(request).transport)
-        return NodeIdentity(envelope.sender.node_id, envelope), envelope
+        envelope = verify(http_request, group_of_request(request).transport)
+        return PeerUser(envelope.sender.node_id), envelope
 
     def authenticate_header(self, request: Request) -> str:
-        """The challenge of a 401."""
+        """Return the `WWW-Authenticate` header of a 401 response."""
         return SCHEME
 
 
@@ -83,13 +84,13 @@ class StaffAuthentication(BasicAuthentication):
     www_authenticate_realm = "raftdjango"
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
-        """The user, or None; never the project's anonymous user."""
+        """Return the user. Without credentials the user is None, not the project's anonymous user."""
         return super().authenticate(request) or (None, None)
 
 
 class StaffOrPeerAuthentication(StaffAuthentication):
-    """A signed peer, or as above."""
+    """Authenticates a peer by its signature, or else a user by a password."""
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
-        """The peer or the user.  Raises `SignatureRefused`."""
+        """Return the peer or the user. A bad signature raises `SignatureRefused`."""
         return PeerAuthentication().authenticate(request) or super().authenticate(request)

@@ -1,6 +1,6 @@
-"""Errors of the endpoints: always JSON, always `{code, detail, leader}`.
+"""Turns exceptions into error responses, which are always JSON: `{code, detail, leader}`.
 
-The project's `REST_FRAMEWORK` settings do not apply, since nodes must understand each other.
+The project's `REST_FRAMEWORK` settings do not apply, because nodes must understand each other.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from raftdjango.node.transport.signing import SignatureRefused
 logger = logging.getLogger("raftdjango.api")
 
 
-class Refusal(exceptions.APIException):
-    """A refusal with a status of its own."""
+class RequestRefused(exceptions.APIException):
+    """An API error whose HTTP status and code are chosen where it is raised."""
 
     def __init__(self, status_code: int, code: str, detail: str) -> None:
         super().__init__(detail, code)
         self.status_code = status_code
 
 
-def unknown_group(group: str, known: list[str]) -> Refusal:
-    """There is no such group here."""
+def unknown_group(group: str, known: list[str]) -> RequestRefused:
+    """Return the error for a group that this node does not have."""
     names = ", ".join(sorted(known)) or "none"
-    return Refusal(
+    return RequestRefused(
         status.HTTP_404_NOT_FOUND, "unknown_group", f"No group {group!r} here; groups: {names}."
     )
 
@@ -37,8 +37,8 @@ def unknown_group(group: str, known: list[str]) -> Refusal:
 _CONFLICTS = {"stale_boot", "replayed", "wrong_receiver"}
 
 
-def _facts(error: Exception) -> tuple[int, str, str]:
-    """Status, code and text of an error."""
+def _describe(error: Exception) -> tuple[int, str, str]:
+    """Return the HTTP status, the code and the message for an error."""
     match error:
         case SignatureRefused(code=code, detail=detail):
             conflict = code in _CONFLICTS
@@ -59,13 +59,13 @@ def _facts(error: Exception) -> tuple[int, str, str]:
 
 
 def error_body(code: str, detail: str, leader: str | None = None) -> dict[str, Any]:
-    """The body of every refusal."""
+    """Return the body of an error response."""
     return {"code": code, "detail": detail, "leader": leader}
 
 
 def error_response(error: Exception, *, challenge: str | None = None) -> Response:
-    """The answer to a request that failed with `error`."""
-    status_code, code, detail = _facts(error)
+    """Return the response to a request that failed with `error`."""
+    status_code, code, detail = _describe(error)
     unknown = status_code == status.HTTP_401_UNAUTHORIZED
     return Response(
         error_body(code, detail),

@@ -1,4 +1,4 @@
-"""Each endpoint speaks one format; negotiating it would cost as much as the rest of the view."""
+"""Skips content negotiation, which would cost as much as the rest of a view."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from rest_framework.request import Request
 
 
-class OneFormat(BaseContentNegotiation):
-    """The only renderer, whatever is asked for."""
+class SingleFormatNegotiation(BaseContentNegotiation):
+    """Chooses an endpoint's only renderer, whatever the client accepts."""
 
     def select_renderer(
         self,
@@ -22,6 +22,6 @@ class OneFormat(BaseContentNegotiation):
         renderers: Iterable[BaseRenderer],
         format_suffix: str | None = None,
     ) -> Any:
-        """The renderer and its type."""
+        """Return the first renderer and its media type."""
         renderer = next(iter(renderers))
         return renderer, renderer.media_type

@@ -1,4 +1,4 @@
-"""What peers, staff and others may ask."""
+"""Decides who may read a node's status and metrics."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from rest_framework.exceptions import NotAuthenticated
 from rest_framework.permissions import BasePermission
 
-from raftdjango.api.authentication import NodeIdentity
+from raftdjango.api.authentication import PeerUser
 from raftdjango.node.http.served import REQUEST_KEY
 
 if TYPE_CHECKING:
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
 
 
 class IsStaffOrPeer(BasePermission):
-    """A signed peer or a staff user, or any client where the node has no secret.
+    """Allows peers and staff users, or every client if the node has no secret.
 
-    Without a secret a node listens on loopback only and believes all that is said there; to
-    ask for a password for *reading* would protect nothing that `messages` does not give away, and
-    would make the usual development set-up need a user before it can be looked at.
+    A node without a secret listens on loopback only, and its `messages` endpoint trusts every
+    client there. A password for reading would protect nothing more, and developers would have to
+    create a user before they could look at the status.
     """
 
     message = "Only staff of this site, or a peer, may ask this."
 
     def has_permission(self, request: Request, view: Any) -> bool:
-        """Whether the request may read the node's status."""
+        """Return whether the request may read the node's status."""
         if not request.META[REQUEST_KEY].node.settings.secret:
             return True
         user = request.user
         if user is None:
             raise NotAuthenticated(self.message)
-        return isinstance(user, NodeIdentity) or bool(user.is_active and user.is_staff)
+        return isinstance(user, PeerUser) or bool(user.is_active and user.is_staff)

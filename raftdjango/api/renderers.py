@@ -1,4 +1,4 @@
-"""Formats of the answers."""
+"""The formats in which the endpoints respond."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 from rest_framework.renderers import BaseRenderer
 
 
-class FactsRenderer(BaseRenderer):
-    """JSON, without the project's preferences."""
+class PlainJSONRenderer(BaseRenderer):
+    """Renders JSON, and ignores the project's `REST_FRAMEWORK` settings."""
 
     media_type = "application/json"
     format = "json"
@@ -18,12 +18,12 @@ class FactsRenderer(BaseRenderer):
     def render(
         self, data: Any, accepted_media_type: str | None = None, renderer_context: Any = None
     ) -> bytes:
-        """The bytes of `data`."""
+        """Return `data` as indented JSON."""
         return json.dumps(data, indent=1).encode() + b"\n"
 
 
 class BatchRenderer(BaseRenderer):
-    """Protobuf for peers; refusals are JSON."""
+    """Renders protobuf for peers. Errors are rendered as JSON."""
 
     media_type = "application/x-protobuf"
     format = "protobuf"
@@ -32,12 +32,12 @@ class BatchRenderer(BaseRenderer):
     def render(
         self, data: Any, accepted_media_type: str | None = None, renderer_context: Any = None
     ) -> bytes:
-        """The bytes of `data`: a serialized batch, or a refusal's dictionary."""
+        """Return a serialized batch unchanged, and an error's dictionary as JSON."""
         return data if isinstance(data, bytes) else json.dumps(data).encode()
 
 
 class TextRenderer(BaseRenderer):
-    """Prometheus' text exposition; refusals are JSON."""
+    """Renders Prometheus' text format. Errors are rendered as JSON."""
 
     media_type = "text/plain; version=0.0.4; charset=utf-8"
     format = "txt"
@@ -46,5 +46,5 @@ class TextRenderer(BaseRenderer):
     def render(
         self, data: Any, accepted_media_type: str | None = None, renderer_context: Any = None
     ) -> bytes:
-        """The bytes of `data`: a string, or a refusal's dictionary."""
+        """Return a string as UTF-8, and an error's dictionary as JSON."""
         return data.encode() if isinstance(data, str) else json.dumps(data).encode()

@@ -1,4 +1,4 @@
-"""URLconf of the raftnode's own server; a project's URLconf does not include it."""
+"""The URLconf of the raftnode's own HTTP server. Projects do not include it in theirs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ urlpatterns = [
     path("raft/v1/health/ready", views.ReadyView.as_view(), name="ready"),
     path("raft/v1/metrics", views.MetricsView.as_view(), name="metrics"),
     path("raft/v1/<str:group>/messages", views.MessagesView.as_view(), name="messages"),
-    path("raft/v1/<str:group>/messages/<str:way>", views.StreamView.as_view(), name="stream"),
+    path("raft/v1/<str:group>/messages/<str:lane>", views.StreamView.as_view(), name="stream"),
     path("raft/v1/<str:group>/copy", views.CopyView.as_view(), name="copy"),
     path("raft/v1/<str:group>/members", views.MembersView.as_view(), name="members"),
     path("raft/v1/<str:group>/status", views.StatusView.as_view(), name="status"),

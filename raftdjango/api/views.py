@@ -1,14 +1,14 @@
-"""The endpoints of a raftnode, served by its own HTTP server under `/raft/v1/`.
+"""The endpoints that a raftnode's own HTTP server serves under `/raft/v1/`.
 
-They run in threads, and ask the node's event loop for what it owns.  The project's middleware, sessions and
-`REST_FRAMEWORK` settings do not apply.
+Views run in threads, and call `Server.on_loop` for anything that the event loop owns. The project's
+middleware, sessions and `REST_FRAMEWORK` settings do not apply.
 """
 
 from __future__ import annotations
 
 from concurrent.futures import Future
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError
 from rest_framework.exceptions import MethodNotAllowed, UnsupportedMediaType
@@ -24,14 +24,14 @@ from raftdjango.api.authentication import (
     group_of_request,
     verify,
 )
-from raftdjango.api.errors import Refusal, error_body, error_response
-from raftdjango.api.negotiation import OneFormat
+from raftdjango.api.errors import RequestRefused, error_body, error_response
+from raftdjango.api.negotiation import SingleFormatNegotiation
 from raftdjango.api.permissions import IsStaffOrPeer
-from raftdjango.api.renderers import BatchRenderer, FactsRenderer, TextRenderer
+from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRenderer
+from raftdjango.consistency import local
 from raftdjango.node.bootstrap.decisions import PeerRefused
 from raftdjango.node.http.served import REQUEST_KEY, Switching
-from raftdjango.node.proposals.pending import Reason
-from raftdjango.node.proposals.pending import Refusal as NotTaken
+from raftdjango.node.proposals.pending import Reason, Refusal
 from raftdjango.node.transport.calls import CONTENT_TYPE, PROTOCOL
 from raftdjango.node.transport.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.node.versions import versions
@@ -40,6 +40,7 @@ from raftdjango.wire.peer_pb2 import Batch, Join
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from django.http import HttpRequest, HttpResponseBase
     from rest_framework.authentication import BaseAuthentication
     from rest_framework.permissions import BasePermission
     from rest_framework.renderers import BaseRenderer
@@ -52,28 +53,33 @@ if TYPE_CHECKING:
 
 
 JOIN_S = 8.0
-"""How long a machine that asks to be let in waits for its entry; then it asks again."""
+"""How long a request to join waits for its log entry. After that the machine asks again."""
 
 
-class NodeView(APIView):
-    """What all endpoints share: one format each, and errors as `{code, detail, leader}`."""
+class EndpointView(APIView):
+    """The base of all endpoints. Each has one format, and its errors are `{code, detail, leader}`."""
 
     authentication_classes: Sequence[type[BaseAuthentication]] = ()
     permission_classes: Sequence[type[BasePermission]] = ()
     parser_classes = ()
-    renderer_classes: Sequence[type[BaseRenderer]] = (FactsRenderer,)
+    renderer_classes: Sequence[type[BaseRenderer]] = (PlainJSONRenderer,)
     throttle_classes = ()
-    content_negotiation_class = OneFormat
+    content_negotiation_class = SingleFormatNegotiation
     versioning_class = None
     metadata_class = None
 
+    def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
+        """Read locally, so that an operator can log in while the cluster has no majority."""
+        with local():
+            return super().dispatch(request, *args, **kwargs)
+
     def perform_authentication(self, request: Request) -> None:
-        """Only where something is asked of the caller; the project's anonymous user is none of ours."""
+        """Authenticate only on protected endpoints, so that DRF creates no anonymous user."""
         if self.authentication_classes:
             super().perform_authentication(request)
 
     def handle_exception(self, exc: Exception) -> Response:
-        """Every failure, as JSON."""
+        """Turn any exception into a JSON error response."""
         response = error_response(exc, challenge=self.get_authenticate_header(self.request))
         response.exception = True
         if isinstance(exc, MethodNotAllowed):
@@ -82,17 +88,25 @@ class NodeView(APIView):
 
     @property
     def default_response_headers(self) -> dict[str, str]:
-        """None: which methods are allowed is told only to clients that may use them."""
+        """Omit DRF's `Allow` header, so that only authorized clients learn the allowed methods."""
         return {}
 
     @property
     def server(self) -> Server:
-        """The server of this request."""
+        """The HTTP server that received this request."""
         return self.request.META[REQUEST_KEY]  # type: ignore[no-any-return]
 
+    def status_by_group(self) -> dict[str, dict[str, Any]]:
+        """Return the status of each group of this node."""
+        node = self.server.node
+        status: dict[str, dict[str, Any]] = self.server.on_loop(
+            lambda: {name: group.status() for name, group in node.groups.items()}
+        )
+        return status
 
-def _seal(response: Response, transport: Transport, envelope: Envelope, path: str) -> None:
-    def seal(rendered: Response) -> None:
+
+def _sign(response: Response, transport: Transport, envelope: Envelope, path: str) -> None:
+    def sign(rendered: Response) -> None:
         rendered.headers[RESPONSE_HEADER] = transport.signer.sign_response(
             rendered.status_code,
             path,
@@ -101,143 +115,149 @@ def _seal(response: Response, transport: Transport, envelope: Envelope, path: st
             sender=transport.identity,
         )
 
-    response.add_post_render_callback(seal)
+    response.add_post_render_callback(sign)
 
 
-class SignedView(NodeView):
-    """What only peers may ask: signed both ways."""
+class SignedView(EndpointView):
+    """The base of the endpoints for peers. Both the request and the response are signed."""
 
     http_method_names = ["post"]
     renderer_classes = (BatchRenderer,)
     envelope: Envelope | None = None
-    """Of the request, once it is known to be genuine."""
+    """The fields of the request's signature. They are set once the signature is verified."""
 
-    def take(self, request: Request, group: ServedGroup, *, members_only: bool) -> Batch:
-        """The request's batch, once it is known to come from a peer."""
-        plain = request._request
+    def verified_batch(self, request: Request, group: ServedGroup, *, members_only: bool) -> Batch:
+        """Verify that a peer has signed the request, and return the batch in its body."""
+        http_request = request._request
         if request.content_type != CONTENT_TYPE:
             raise UnsupportedMediaType(request.content_type)
 
         def admit() -> None:
-            # Known before a refusal, so that it is signed: a former member acts on no other.
-            self.envelope = verify(plain, group.transport)
+            # Set the envelope first, so that a refusal is signed too. A removed member ignores a
+            # refusal that is unsigned.
+            self.envelope = verify(http_request, group.transport)
             if members_only:
                 group.transport.forming.admit(self.envelope.sender)
 
         self.server.on_loop(admit)
         try:
-            batch = Batch.FromString(plain.body)
+            batch = Batch.FromString(http_request.body)
         except DecodeError as error:
             raise Malformed(str(error)) from error
-        # As the server lets go of what is answered.
-        plain._body = b""
+        # The body may be large, and reference cycles keep the request alive for long.
+        http_request._body = b""
         return batch
 
-    def answer(self, request: Request, group: ServedGroup, batch: Batch) -> Response:
-        """`batch`, signed."""
+    def signed_response(self, request: Request, group: ServedGroup, batch: Batch) -> Response:
+        """Return a signed response that contains `batch`."""
         assert self.envelope is not None
         response = Response(batch.SerializeToString())
-        _seal(response, group.transport, self.envelope, request._request.path)
+        _sign(response, group.transport, self.envelope, request._request.path)
         return response
 
     def get_authenticate_header(self, request: Request) -> str:
-        """The challenge of a 401."""
+        """Return the `WWW-Authenticate` header of a 401 response."""
         return SCHEME
 
     def handle_exception(self, exc: Exception) -> Response:
-        """With the leader as far as this node knows it; signed in answer to a genuine request."""
+        """Name the leader in the error response, and sign it if the request's signature was valid."""
         response = super().handle_exception(exc)
         group = self.server.node.groups.get(self.kwargs["group"])
         if group is not None:
-            facts = self.server.on_loop(group.status)
-            response.data["leader"] = facts.get("leader")
+            status = self.server.on_loop(group.status)
+            response.data["leader"] = status.get("leader")
             if isinstance(exc, PeerRefused):
-                response.data["applied_index"] = facts.get("applied_index")
+                response.data["applied_index"] = status.get("applied_index")
             envelope = exc.envelope if isinstance(exc, StaleBoot) else self.envelope
             if envelope is not None:
-                _seal(response, group.transport, envelope, self.request._request.path)
+                _sign(response, group.transport, envelope, self.request._request.path)
         return response
 
 
 class StreamView(SignedView):
-    """`POST <group>/messages/<way>`: a peer asks to keep this connection, for frames."""
+    """`POST <group>/messages/<lane>`: a peer asks to upgrade this connection to a stream."""
 
-    def post(self, request: Request, group: str, way: str) -> Response:
-        """101, and the connection is the transport's."""
+    def post(self, request: Request, group: str, lane: str) -> Response:
+        """Respond with status 101, and hand the connection to the transport."""
         served = find_group(request._request, group)
         transport = served.transport
-        batch = self.take(request, served, members_only=False)
+        batch = self.verified_batch(request, served, members_only=False)
         envelope = self.envelope
         assert envelope is not None
         self.server.on_loop(lambda: transport.meet(envelope.sender, batch))
         if request.headers.get("Upgrade") != PROTOCOL:
             detail = "Something between the nodes has taken the header 'Upgrade' away."
-            raise Refusal(HTTPStatus.UPGRADE_REQUIRED, "no_stream", detail)
-        response = Switching(PROTOCOL, lambda writer: transport.open(envelope, way, writer))
-        _seal(response, transport, envelope, request._request.path)
+            raise RequestRefused(HTTPStatus.UPGRADE_REQUIRED, "no_stream", detail)
+        response = Switching(PROTOCOL, lambda writer: transport.open(envelope, lane, writer))
+        _sign(response, transport, envelope, request._request.path)
         return response
 
 
 class MessagesView(SignedView):
-    """`POST <group>/messages`: a batch of a peer that has no stream."""
+    """`POST <group>/messages`: a peer that has no stream sends a batch."""
 
     def post(self, request: Request, group: str) -> Response:
-        """What this node says comes by requests of its own."""
+        """Pass the batch to the transport. This node sends any replies in requests of its own."""
         served = find_group(request._request, group)
-        batch = self.take(request, served, members_only=False)
+        batch = self.verified_batch(request, served, members_only=False)
         envelope = self.envelope
         assert envelope is not None
         answer = self.server.on_loop(lambda: served.transport.receive(envelope.sender, batch))
-        return self.answer(request, served, answer)
+        return self.signed_response(request, served, answer)
 
 
 class CopyView(SignedView):
-    """`POST <group>/copy`: a copy of the database in pieces, for a member that has lost its own."""
+    """`POST <group>/copy`: a member fetches or sends a part of a copy of the database.
+
+    `CopyPart` in `wire/peer.proto` describes the other questions that this endpoint answers.
+    """
 
     def post(self, request: Request, group: str) -> Response:
-        """The piece that was asked for."""
+        """Respond with the `CopyPart` that answers the one in the request."""
         served = find_group(request._request, group)
-        asked = self.take(request, served, members_only=True).copy
-        return self.answer(request, served, Batch(copy=served.copies.part(asked)))
+        part = self.verified_batch(request, served, members_only=True).copy
+        return self.signed_response(request, served, Batch(copy=served.copies.part(part)))
 
 
 class MembersView(SignedView):
-    """`POST <group>/members`: a machine that knows the secret asks to be let in."""
+    """`POST <group>/members`: a machine that knows the secret asks to join the cluster."""
 
     def post(self, request: Request, group: str) -> Response:
-        """The entry that has let it in."""
+        """Respond with the index of the log entry that added the machine."""
         served = find_group(request._request, group)
-        asked = self.take(request, served, members_only=False).join
+        join = self.verified_batch(request, served, members_only=False).join
         assert self.envelope is not None
         joining = self.envelope.sender
-        ended: Future[Applied | NotTaken] = Future()
+        joined: Future[Applied | Refusal] = Future()
         self.server.on_loop(
             lambda: served.membership.join(
-                joining.node_id, joining.incarnation, asked, ended.set_result
+                joining.node_id, joining.incarnation, join, joined.set_result
             )
         )
         try:
-            end = ended.result(JOIN_S)
+            result = joined.result(JOIN_S)
         except TimeoutError:
-            end = NotTaken(Reason.UNAVAILABLE, "the cluster did not let it in in time")
-        if isinstance(end, NotTaken):
-            raise Refusal(HTTPStatus.CONFLICT, "not_let_in", end.message)
-        return self.answer(request, served, Batch(join=Join(index=end.index, versions=versions())))
+            result = Refusal(Reason.UNAVAILABLE, "the cluster did not let it in in time")
+        if isinstance(result, Refusal):
+            raise RequestRefused(HTTPStatus.CONFLICT, "not_let_in", result.message)
+        return self.signed_response(
+            request, served, Batch(join=Join(index=result.index, versions=versions()))
+        )
 
 
-class StatusView(NodeView):
-    """`GET <group>/status`: role, term, leader, indexes, members with their lag."""
+class StatusView(EndpointView):
+    """`GET <group>/status`: the node's role, term, leader and indexes, and each member's lag."""
 
     http_method_names = ["get", "head"]
     authentication_classes = (StaffOrPeerAuthentication,)
     permission_classes = (IsStaffOrPeer,)
 
     def get(self, request: Request, group: str) -> Response:
-        """The facts that `raftctl status --json` prints."""
+        """Respond with the status that `raftctl status --json` prints."""
         return Response(self.server.on_loop(group_of_request(request).status))
 
 
-class MetricsView(NodeView):
+class MetricsView(EndpointView):
     """`GET metrics`: the status of every group for Prometheus."""
 
     http_method_names = ["get", "head"]
@@ -246,37 +266,34 @@ class MetricsView(NodeView):
     renderer_classes = (TextRenderer,)
 
     def get(self, request: Request) -> Response:
-        """Text exposition format 0.0.4."""
-        groups = self.server.node.groups
-        facts = self.server.on_loop(
-            lambda: {name: group.status() for name, group in groups.items()}
-        )
-        return Response(metrics.exposition(facts))
+        """Respond in Prometheus' text format 0.0.4."""
+        return Response(metrics.exposition(self.status_by_group()))
 
 
-class LiveView(NodeView):
-    """`GET health/live`: the process works.  Open to all."""
+class LiveView(EndpointView):
+    """`GET health/live`: whether the process is running. Anyone may ask."""
 
     http_method_names = ["get", "head"]
 
     def get(self, request: Request) -> Response:
-        """Always 200: an answer is the proof."""
+        """Always respond with 200, because any response shows that the process is running."""
         return Response({"status": "ok"})
 
 
-class ReadyView(NodeView):
-    """`GET health/ready`: this node serves.  Open to all, since load balancers have no password."""
+class ReadyView(EndpointView):
+    """`GET health/ready`: whether this node is in service.
+
+    Anyone may ask, because load balancers have no password.
+    """
 
     http_method_names = ["get", "head"]
 
     def get(self, request: Request) -> Response:
-        """200, perhaps with a warning, or 503 with the reason."""
-        facts = self.server.on_loop(
-            lambda: {name: group.status() for name, group in self.server.node.groups.items()}
-        )
-        for name, status in facts.items():
+        """Respond with 200 and perhaps a warning, or with 503 and the reason."""
+        groups = self.status_by_group()
+        for name, status in groups.items():
             if not status.get("ready"):
                 detail = f"Group {name!r}: {status.get('not_ready_reason') or 'not ready'}"
                 return Response(error_body("not_ready", detail, status.get("leader")), status=503)
-        warnings = [status["disk_low"] for status in facts.values() if status.get("disk_low")]
+        warnings = [status["disk_low"] for status in groups.values() if status.get("disk_low")]
         return Response({"status": "ok", **({"warning": warnings[0]} if warnings else {})})

@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 import requests
 
+from raftdjango.api.authentication import StaffAuthentication
+from raftdjango.consistency.scopes import in_force
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.http.server import HttpServer, bind
 from raftdjango.node.transport.batches import encode_batch
@@ -210,3 +212,15 @@ def test_two_nodes_on_real_sockets_need_no_project_middleware(settings: Any) -> 
             await until(lambda: n2.group.items)
 
     asyncio.run(main())
+
+
+def test_the_endpoints_read_locally(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise staff could not log in to see why the cluster has no majority."""
+    settings.RAFTDJANGO = {"DEFAULT_CONSISTENCY": "linearizable"}
+    levels = []
+    monkeypatch.setattr(
+        StaffAuthentication, "authenticate", lambda *_: levels.append(in_force("default"))
+    )
+    with_node(lambda n2, n1: requests.get(n2.url + "/raft/v1/metrics", timeout=10))
+    assert in_force("default")
+    assert levels == [None]

@@ -78,6 +78,14 @@ def forming_digest(group: str, nodes: Nodes) -> bytes:
     return hashlib.blake2b(text.encode(), digest_size=16).digest()
 
 
+def configured_identity(
+    group: str, node_id: str, nodes: Mapping[str, str], incarnation: bytes, cluster_id: bytes = b""
+) -> PeerIdentity:
+    """Return the identity of a node that knows its peers only from its `NODES` setting."""
+    digest = forming_digest(group, sorted_nodes(nodes))
+    return PeerIdentity(node_id, cluster=cluster_id, forming=digest, incarnation=incarnation)
+
+
 def removed(node_id: str) -> str:
     """What a node that was removed is told."""
     return f"Node {node_id!r} was removed from the cluster. {JOIN_AGAIN}"
@@ -123,9 +131,7 @@ class Forming:
         """The members by name: of several rows of one machine that of the one that came last."""
         self.rows_index = 0
         """The entry as of which they are known."""
-        self.identity = PeerIdentity(
-            node_id, forming=forming_digest(group, self.nodes), incarnation=incarnation
-        )
+        self.identity = configured_identity(group, node_id, nodes, incarnation)
         """Sent with every message; replaced as a whole, so threads may read it."""
         self.revision = 0
         """Rises whenever an answer of `admit` could change."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import requests
 
-from raftdjango.node.bootstrap.decisions import forming_digest, sorted_nodes
+from raftdjango.node.bootstrap.decisions import configured_identity
 from raftdjango.node.data_dir import open_identity
 from raftdjango.node.transport.calls import Caller, CallRefused, Peer
 from raftdjango.node.transport.signing import PeerIdentity, SignatureRefused, Signer
@@ -35,11 +35,8 @@ class Lines:
         self._group = group
         identity = open_identity(settings.group_dir(group), group=group, node_id=settings.node_id)
         self._signer = Signer(group, settings.node_id, settings.secret, settings.secret_fallbacks)
-        self._sender = PeerIdentity(
-            settings.node_id,
-            cluster=identity.cluster_id,
-            forming=forming_digest(group, sorted_nodes(settings.nodes)),
-            incarnation=identity.incarnation,
+        self._sender = configured_identity(
+            group, settings.node_id, settings.nodes, identity.incarnation, identity.cluster_id
         )
 
     def to(self, name: str, addresses: Iterable[str]) -> Line:

@@ -1,7 +1,7 @@
-"""Which transaction has which rows, and which waits for them: a table without clocks, nodes or messages.
+"""The leader's table of row locks. It knows nothing of clocks, nodes or messages.
 
-A request waits for all transactions that have one of its rows, and for all that asked for one earlier.  The
-table refuses a request that would wait for itself, over any number of steps, so some transaction can always go on.
+A request waits for every transaction that holds one of its rows or asked for one earlier. The table
+refuses a request that would cause a deadlock, so some transaction can always proceed.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-class Answer(Enum):
-    """What became of a request, so far."""
+class RowsResult(Enum):
+    """The immediate result of a request for row locks."""
 
     GRANTED = "granted"
     WAITING = "waiting"
@@ -27,61 +27,68 @@ class Answer(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class _Request:
+class _WaitingRequest:
     rows: Sequence[Place]
-    behind: set[bytes] = field(default_factory=set)
-    """The transactions that have to end before this request is granted."""
+    blocked_by: set[bytes] = field(default_factory=set)
+    """The tokens of the transactions that must end before this request is granted."""
 
 
 class RowLocks:
-    """All row locks of a group.  A token names a transaction."""
+    """All row locks of a group. Each transaction is identified by its token."""
 
     def __init__(self) -> None:
         self._holder_of: dict[Place, bytes] = {}
         self._rows_of: dict[bytes, set[Place]] = {}
-        self._waiting: dict[bytes, _Request] = {}
-        """The requests in the order in which they came."""
+        self._waiting: dict[bytes, _WaitingRequest] = {}
+        """The waiting request of each transaction, in order of arrival."""
         self._waiters_of: dict[Place, set[bytes]] = {}
         self._columns: dict[str, Counter[tuple[str, ...]]] = {}
-        """For each table, the columns that name its locked rows: what to look for in a write-set."""
+        """For each table, how many locked rows each tuple of columns identifies.
+
+        `blocking_rows` looks for the values of these columns in a write-set.
+        """
 
     def __len__(self) -> int:
         return len(self._holder_of)
 
     @property
     def rows_asked(self) -> int:
-        """How many rows the waiting requests name, together."""
+        """The total number of rows in all waiting requests."""
         return sum(len(request.rows) for request in self._waiting.values())
 
     def is_waiting(self, token: bytes) -> bool:
-        """Whether the transaction has a request that is not answered."""
+        """Return whether the transaction has a request in the queue."""
         return token in self._waiting
 
     def has_any(self, token: bytes) -> bool:
-        """Whether the transaction has locked a row."""
+        """Return whether the transaction holds a row lock."""
         return token in self._rows_of
 
     def others_have_any(self, token: bytes) -> bool:
-        """Whether another transaction has locked a row."""
+        """Return whether any other transaction holds a row lock."""
         return len(self._rows_of) > self.has_any(token)
 
     def locked_tables(self, token: bytes) -> list[str]:
-        """The tables that have locked rows, unless all of these are the transaction's own."""
+        """Return the tables with locked rows, or none if only this transaction holds row locks."""
         return list(self._columns) if self.others_have_any(token) else []
 
-    def in_the_way(self, token: bytes, command: bytes) -> list[Place] | None:
-        """The rows of other transactions that a command writes; None if only the applier can tell."""
+    def blocking_rows(self, token: bytes, command: bytes) -> list[Place] | None:
+        """Return the rows that a command writes and that other transactions have locked.
+
+        Return None if only the applier can tell which rows the command writes.
+        """
         places = written(command, self._columns) if self.others_have_any(token) else []
         return places and [place for place in places if self._holder_of.get(place, token) != token]
 
     def ask(
         self, token: bytes, rows: Sequence[Place], wanted: Wanted = Wanted.WAIT
-    ) -> tuple[Answer, tuple[int, ...]]:
-        """Ask for more rows; the transaction's earlier request must be answered or given up.
+    ) -> tuple[RowsResult, tuple[int, ...]]:
+        """Request more row locks. The transaction must have no other request in the queue.
 
-        With NOWAIT and SKIP, this also returns the positions in `rows` of those that others have.
+        Return the result and, for NOWAIT and SKIP, the positions in `rows` of the rows that other
+        transactions hold or wait for.
         """
-        followers = self._followers(token)
+        dependents = self._dependents(token)
         taken: tuple[int, ...] = ()
         if wanted is not Wanted.WAIT:
             taken = tuple(
@@ -89,46 +96,48 @@ class RowLocks:
                 for position, row in enumerate(rows)
                 if self._holder_of.get(row) != token
                 and (
-                    row in self._holder_of or not self._waiters_of.get(row, followers) <= followers
+                    row in self._holder_of
+                    or not self._waiters_of.get(row, dependents) <= dependents
                 )
             )
             if taken and wanted is Wanted.NOWAIT:
-                return Answer.REFUSED, taken
+                return RowsResult.REFUSED, taken
             others = set(taken)
             rows = [row for position, row in enumerate(rows) if position not in others]
-        holders, waiters = self._others(token, rows)
-        if holders & followers:
-            return Answer.REFUSED, ()
-        for other in waiters & followers:
-            # They wait for this transaction anyway; if it waited for them, that would be for ever.
-            self._waiting[other].behind.add(token)
-        if behind := holders | (waiters - followers):
-            self._waiting[token] = _Request(rows, behind)
+        holders, waiters = self._holders_and_waiters(token, rows)
+        if holders & dependents:
+            return RowsResult.REFUSED, ()
+        for other in waiters & dependents:
+            # The other transaction waits for this one already, so this one goes first. Waiting
+            # behind the other would be a deadlock.
+            self._waiting[other].blocked_by.add(token)
+        if blocked_by := holders | (waiters - dependents):
+            self._waiting[token] = _WaitingRequest(rows, blocked_by)
             for row in rows:
                 self._waiters_of.setdefault(row, set()).add(token)
-            return Answer.WAITING, ()
-        self._give(token, rows)
-        return Answer.GRANTED, taken
+            return RowsResult.WAITING, ()
+        self._lock(token, rows)
+        return RowsResult.GRANTED, taken
 
     def keep(self, token: bytes, rows: Sequence[Place]) -> None:
-        """Give the transaction those of the rows that are free, ahead of all that wait for them."""
+        """Lock those of the rows that are free for the transaction, ahead of all waiting requests."""
         free = [row for row in rows if row not in self._holder_of]
         if token not in self._waiting:
-            for other in self._others(token, free)[1]:
-                self._waiting[other].behind.add(token)
-            self._give(token, free)
+            for other in self._holders_and_waiters(token, free)[1]:
+                self._waiting[other].blocked_by.add(token)
+            self._lock(token, free)
 
     def give_up(self, token: bytes) -> None:
-        """Withdraw the transaction's request; it keeps the rows that it has.  Then call `grant_next`."""
+        """Withdraw the transaction's request but keep its locks. Call `grant_next` afterwards."""
         if token in self._waiting:
             self._leave_queue(token)
             rows = self._rows_of.get(token, set())
             for other in self._waiting.values():
                 if rows.isdisjoint(other.rows):
-                    other.behind.discard(token)
+                    other.blocked_by.discard(token)
 
     def end(self, token: bytes) -> None:
-        """Withdraw the transaction's request and unlock its rows.  Then call `grant_next`."""
+        """Withdraw the transaction's request and unlock its rows. Call `grant_next` afterwards."""
         if token in self._waiting:
             self._leave_queue(token)
         for row in self._rows_of.pop(token, ()):
@@ -140,32 +149,34 @@ class RowLocks:
                 if not counts:
                     del self._columns[row[0]]
         for other in self._waiting.values():
-            other.behind.discard(token)
+            other.blocked_by.discard(token)
 
     def grant_next(self) -> list[bytes]:
-        """Grant the requests that wait for nothing any more, and return their tokens."""
-        free = [token for token, request in self._waiting.items() if not request.behind]
+        """Grant the requests that are no longer blocked, and return their tokens."""
+        free = [token for token, request in self._waiting.items() if not request.blocked_by]
         for token in free:
-            self._give(token, self._leave_queue(token))
+            self._lock(token, self._leave_queue(token))
         return free
 
-    def _others(self, token: bytes, rows: Sequence[Place]) -> tuple[set[bytes], set[bytes]]:
-        """The other transactions that have one of the rows, and those that wait for one."""
+    def _holders_and_waiters(
+        self, token: bytes, rows: Sequence[Place]
+    ) -> tuple[set[bytes], set[bytes]]:
+        """Return the other transactions that hold one of the rows, and those that wait for one."""
         holders = {self._holder_of[row] for row in rows if row in self._holder_of}
         waiters = {other for row in rows for other in self._waiters_of.get(row, ())}
         return holders - {token}, waiters - {token}
 
-    def _followers(self, token: bytes) -> set[bytes]:
-        """The transactions that wait for this one, over any number of steps."""
+    def _dependents(self, token: bytes) -> set[bytes]:
+        """Return the transactions that wait for this one, directly or indirectly."""
         found, before = {token}, 0
         while self.has_any(token) and len(found) > before:
             before = len(found)
             for other, request in self._waiting.items():
-                if not request.behind.isdisjoint(found):
+                if not request.blocked_by.isdisjoint(found):
                     found.add(other)
         return found - {token}
 
-    def _give(self, token: bytes, rows: Sequence[Place]) -> None:
+    def _lock(self, token: bytes, rows: Sequence[Place]) -> None:
         for row in rows:
             if row not in self._holder_of:
                 self._holder_of[row] = token

@@ -237,5 +237,5 @@ def test_a_request_without_a_token_holds_up_no_other(n2):
 
 
 def test_the_numbers_of_requests_never_outgrow_their_field(n2):
-    n2.locks._requests = 2**32 - 1
+    n2.locks._last_number = 2**32 - 1
     assert n2.take(b"t")

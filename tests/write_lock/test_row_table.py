@@ -21,11 +21,15 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.entries.locked_rows import Place, place_of
-from raftdjango.write_lock.rows import Answer, RowLocks
+from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 NOTES = Table("note", ("id", "text"), (0,))
 A, B, C, D = (place_of(LockedRow("note", (), (key,))) for key in range(4))
-GRANTED, WAITING, REFUSED = (Answer.GRANTED, ()), (Answer.WAITING, ()), (Answer.REFUSED, ())
+GRANTED, WAITING, REFUSED = (
+    (RowsResult.GRANTED, ()),
+    (RowsResult.WAITING, ()),
+    (RowsResult.REFUSED, ()),
+)
 
 
 def update(*keys: int) -> bytes:
@@ -103,11 +107,11 @@ def test_a_transaction_that_gives_up_keeps_what_it_has(table: RowLocks) -> None:
 def test_nowait_has_all_or_nothing_and_skip_what_is_free(table: RowLocks) -> None:
     table.ask(b"1", [A])
     table.ask(b"2", [A, B])
-    assert table.ask(b"3", [A, B, C], Wanted.NOWAIT) == (Answer.REFUSED, (0, 1))
+    assert table.ask(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.REFUSED, (0, 1))
     assert len(table) == 1
-    assert table.ask(b"3", [A, B, C], Wanted.SKIP) == (Answer.GRANTED, (0, 1))
-    assert table.ask(b"4", [C], Wanted.SKIP) == (Answer.GRANTED, (0,))
-    assert table.ask(b"4", [C], Wanted.NOWAIT) == (Answer.REFUSED, (0,))
+    assert table.ask(b"3", [A, B, C], Wanted.SKIP) == (RowsResult.GRANTED, (0, 1))
+    assert table.ask(b"4", [C], Wanted.SKIP) == (RowsResult.GRANTED, (0,))
+    assert table.ask(b"4", [C], Wanted.NOWAIT) == (RowsResult.REFUSED, (0,))
     assert table.ask(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
         "who wants B waits for this transaction"
     )
@@ -126,11 +130,11 @@ def test_a_write_meets_the_rows_of_others_and_a_statement_meets_none(
 ) -> None:
     table.ask(b"1", [A])
     table.ask(b"2", [B, C])
-    assert table.in_the_way(b"1", update(5, 0, 2)) == [C]
-    assert table.in_the_way(b"w", encode_command(Command(b"w", 0, Barrier()))) == []
+    assert table.blocking_rows(b"1", update(5, 0, 2)) == [C]
+    assert table.blocking_rows(b"w", encode_command(Command(b"w", 0, Barrier()))) == []
     pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
     ddl = WriteSet(1, (Statement("CREATE TABLE x (y)", (), pins),))
-    assert table.in_the_way(b"w", encode_command(Command(b"w", 0, ddl))) == []
+    assert table.blocking_rows(b"w", encode_command(Command(b"w", 0, ddl))) == []
 
 
 # -- all sequences ---------------------------------------------------------------------------------
@@ -167,10 +171,10 @@ class Model:
 
     def ask(self, token: bytes, rows: list[Place], wanted: Wanted) -> None:
         answer, taken = self.table.ask(token, rows, wanted)
-        if answer is Answer.WAITING:
+        if answer is RowsResult.WAITING:
             assert wanted is Wanted.WAIT
             self.asked[token] = rows
-        elif answer is Answer.GRANTED:
+        elif answer is RowsResult.GRANTED:
             left = [row for position, row in enumerate(rows) if position not in taken]
             self.granted(token, left)
 

@@ -1,4 +1,4 @@
-"""The Django application."""
+"""The configuration of the Django app."""
 
 from __future__ import annotations
 
@@ -17,36 +17,43 @@ logger = logging.getLogger("raftdjango.node")
 
 
 class RaftDjangoConfig(AppConfig):
-    """Registers checks; starts no thread and opens no socket."""
+    """Registers checks and signal receivers. It starts no thread and opens no socket."""
 
     name = "raftdjango"
     verbose_name = "Raft cluster"
     default_auto_field = "django.db.models.BigAutoField"
 
     def import_models(self) -> None:
-        """Also see that a raftnode starts whatever applications want of the database in `ready()`."""
+        """In a raftnode, also keep database errors in any app's `ready()` from ending the process.
+
+        Django calls this method before it calls the first `ready()`.
+        """
         super().import_models()
         if waits_for_itself():
             for config in apps.get_app_configs():
-                config.ready = _without_database(config.name, config.ready)  # type: ignore[method-assign]
+                config.ready = _ignoring_database_errors(config.name, config.ready)  # type: ignore[method-assign]
 
     def ready(self) -> None:
-        """Register the system checks, and what requests need."""
+        """Register the system checks and the receivers of request signals."""
         import raftdjango.checks
         import raftdjango.request_hooks  # noqa: F401
 
 
-def _without_database(name: str, ready: Callable[[], None]) -> Callable[[], None]:
-    """`ready`, which may fail for want of the database: the raftnode brings that, and needs no `ready`."""
+def _ignoring_database_errors(name: str, ready: Callable[[], None]) -> Callable[[], None]:
+    """Wrap an app's `ready()` so that a database error is only logged.
 
-    def ready_or_not() -> None:
+    The database may be unusable until the raftnode runs, and the raftnode does not need `ready()`.
+    """
+
+    def guarded_ready() -> None:
         try:
             ready()
         except Error as error:
             logger.warning(
-                "AppConfig.ready() of %s was broken off in the raftnode, which starts without it: %s",
+                "AppConfig.ready() of %s was broken off in the raftnode, which starts without "
+                "it: %s",
                 name,
                 error,
             )
 
-    return ready_or_not
+    return guarded_ready

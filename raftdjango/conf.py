@@ -1,7 +1,7 @@
-"""The setting `RAFTDJANGO`, typed: every key with its default, and nothing else.
+"""Reads the setting `RAFTDJANGO`, and the replicated aliases of `DATABASES`.
 
-`get_settings()` reads `django.conf.settings` once; changing the setting in a test clears it.
-Mistakes are reported by `raftdjango.checks`; here a bad value raises `ImproperlyConfigured`.
+`get_settings()` caches its result until `setting_changed` is sent. It raises `ImproperlyConfigured`
+at the first mistake that it meets; `raftdjango.checks` validates all values.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.dispatch import receiver
 
-from raftdjango.file_permissions import RUN_AS_ONE, closed, explained
+from raftdjango.file_permissions import RUN_AS_ONE, first_inaccessible, why_inaccessible
 
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
@@ -27,37 +27,46 @@ DEFAULT_URL = "http://127.0.0.1:7001"
 
 @dataclass(frozen=True)
 class Settings:
-    """`RAFTDJANGO` with defaults filled in.  Field names are the keys in lower case."""
+    """`RAFTDJANGO` with its defaults filled in. The field names are the keys in lower case."""
 
     node_id: str = "n1"
     """This machine's name among `nodes`."""
     nodes: dict[str, str] = field(default_factory=dict)
-    """How a new cluster first forms: node id to URL.  Afterwards membership lives in the log."""
+    """The URL of each node, by id. It bootstraps a new cluster; afterwards the log defines the
+    members.
+    """
     listen: str = ""
-    """`host:port` to bind; host and port of this node's own URL if not given."""
+    """The `host:port` to bind. The default is the host and port of this node's own URL."""
     secret: str = ""
-    """Signs the messages between nodes; required unless every address is loopback."""
+    """The key that signs messages between nodes. It is required unless every address is loopback.
+    """
     secret_fallbacks: tuple[str, ...] = ()
-    """Accepted but never used to sign, so that the secret can change while nodes run."""
+    """Further keys that are accepted but never sign, so that the secret can change while nodes run.
+    """
     ca_file: str = ""
-    """Authorities that may sign the certificates of `https` addresses; those of certifi if not given."""
+    """A file of the authorities to trust for `https` addresses. The default is certifi's."""
     data_dir: Path = Path("raft")
-    """Log and socket; `raft` beside the database file if not given."""
+    """The folder for logs and sockets. The default is `raft` beside the first replicated database.
+    """
     commit_timeout_s: float = 10.0
-    """A write's deadline."""
+    """How long a write waits for its outcome."""
     election_timeout_ms: int = 1000
-    """Shortest time without a leader after which a node campaigns; each draws up to twice this."""
+    """A node campaigns after a random time without a leader, between this and twice this."""
     heartbeat_ms: int = 150
     transaction_bytes_max: int = 64 * 1024 * 1024
-    """Largest entry; beyond it a commit raises `TransactionTooLarge`."""
+    """The size of the largest entry. A larger commit raises `TransactionTooLarge`."""
     lock_yield_ms: int = 200
-    """How long the applier waits for the local write lock before a worker's block is interrupted."""
+    """How long the applier waits for the local file's lock before a worker's transaction has to
+    yield.
+    """
     default_consistency: str = "local"
-    """How fresh reads are unless the code says otherwise: see `raftdjango.consistency`."""
+    """The consistency level of reads that choose none: see `raftdjango.consistency`."""
     verify_hours: float = 24.0
-    """How often the nodes compare their databases; 0: only when asked."""
+    """The time between two comparisons of the nodes' databases. With 0 they compare only on
+    request.
+    """
     auto_resync: bool = False
-    """Whether a node whose database differs takes another's copy by itself."""
+    """Whether a node whose database differs copies another member's without being asked."""
 
     @property
     def url(self) -> str:
@@ -66,16 +75,16 @@ class Settings:
 
     @property
     def listen_address(self) -> tuple[str, int]:
-        """Host and port to bind."""
+        """The host and port to bind."""
         parts = urlsplit(f"//{self.listen}" if self.listen else self.url)
         return parts.hostname or "127.0.0.1", 7001 if parts.port is None else parts.port
 
     def group_dir(self, group: str) -> Path:
-        """Folder of one group: its log and its socket."""
+        """Return the folder that holds a group's log and socket."""
         return self.data_dir / group
 
     def socket_path(self, group: str) -> Path:
-        """The local channel's Unix socket."""
+        """Return the path of a group's worker socket."""
         return self.group_dir(group) / "node.sock"
 
 
@@ -83,7 +92,7 @@ KEYS = tuple(f.name.upper() for f in fields(Settings))
 
 
 def raw_settings() -> dict[str, Any]:
-    """`settings.RAFTDJANGO` as the user wrote it."""
+    """Return `settings.RAFTDJANGO` as the user wrote it."""
     raw = getattr(django_settings, "RAFTDJANGO", None) or {}
     if not isinstance(raw, dict):
         raise ImproperlyConfigured("RAFTDJANGO must be a dictionary.")
@@ -91,7 +100,7 @@ def raw_settings() -> dict[str, Any]:
 
 
 def replicated_aliases() -> list[str]:
-    """`DATABASES` aliases that are replicated, in the order of the setting."""
+    """Return the aliases of the replicated databases, in the order of `DATABASES`."""
     return [
         alias
         for alias, config in django_settings.DATABASES.items()
@@ -100,21 +109,13 @@ def replicated_aliases() -> list[str]:
 
 
 def group_of(alias: str) -> str:
-    """Name of an alias' Raft group: the alias, or `OPTIONS["raft"]["group"]`."""
+    """Return the name of an alias' Raft group: `OPTIONS["raft"]["group"]`, or else the alias."""
     options: dict[str, Any] = django_settings.DATABASES[alias].get("OPTIONS") or {}  # type: ignore[assignment]
     return str((options.get("raft") or {}).get("group", alias))
 
 
-def alias_of(group: str) -> str:
-    """The alias of a group; `KeyError` where there is none."""
-    for alias in replicated_aliases():
-        if group_of(alias) == group:
-            return alias
-    raise KeyError(group)
-
-
 def database_path(alias: str) -> Path:
-    """Absolute path of the alias' database file on this node."""
+    """Return the absolute path of an alias' database file on this machine."""
     name = str(django_settings.DATABASES[alias].get("NAME") or "")
     if not name:
         raise ImproperlyConfigured(
@@ -125,14 +126,15 @@ def database_path(alias: str) -> Path:
 
 
 def missing_folder(alias: str, path: Path) -> str:
-    """What to tell where an alias' database file has no folder, or one that is closed to this process.
+    """Return a message if the database file's folder is missing or this process cannot use the
+    file.
 
-    Empty where it has.
+    Return an empty string if all is well.
     """
-    if place := closed(path):
+    if inaccessible := first_inaccessible(path):
         return (
-            f"The file of DATABASES[{alias!r}] cannot be used: {explained(place)}. The raftnode and "
-            f"all that runs the project share it: {RUN_AS_ONE}."
+            f"The file of DATABASES[{alias!r}] cannot be used: {why_inaccessible(inaccessible)}. "
+            f"The raftnode and all that runs the project share it: {RUN_AS_ONE}."
         )
     if path.parent.is_dir():
         return ""
@@ -144,7 +146,7 @@ def missing_folder(alias: str, path: Path) -> str:
 
 @lru_cache(maxsize=1)
 def get_settings() -> Settings:
-    """The settings in force."""
+    """Return the current settings."""
     raw = {str(key).lower(): value for key, value in raw_settings().items()}
     if unknown := sorted(set(raw) - {f.name for f in fields(Settings)}):
         names = ", ".join(name.upper() for name in unknown)
@@ -167,6 +169,6 @@ def get_settings() -> Settings:
 
 
 @receiver(setting_changed)
-def _forget(*, setting: str, **kwargs: Any) -> None:
+def _clear_cached_settings(*, setting: str, **kwargs: Any) -> None:
     if setting in {"RAFTDJANGO", "DATABASES"}:
         get_settings.cache_clear()

@@ -1,7 +1,7 @@
-"""Finds files that this process may not use, and their owner.
+"""Finds out which file or folder this process may not use, and who owns it.
 
-The raftnode and all that runs the project share a database file and a data directory, so they have to
-run as one user.  What the system says otherwise ("Permission denied") names none of the two.
+The raftnode and the workers share a database file and a data directory, so they have to run as the
+same user. If they do not, the system's "Permission denied" names neither user.
 """
 
 from __future__ import annotations
@@ -13,50 +13,56 @@ RUN_AS_ONE = "run both as one user"
 
 
 def this_user() -> str:
-    """The name of this process' user."""
-    return _name(os.geteuid())
+    """Return the name of the user that this process runs as."""
+    return _user_name(os.geteuid())
 
 
 def owner_of(path: Path) -> str:
-    """The name of a file's owner; empty where that cannot be seen."""
+    """Return the name of a file's owner, or an empty string if the file cannot be examined."""
     try:
-        return _name(path.stat().st_uid)
+        return _user_name(path.stat().st_uid)
     except OSError:
         return ""
 
 
-def closed(path: Path, *, to_make: bool = False) -> Path | None:
-    """`path`, or the folder on the way to it, that this process may not use; None if it may use it.
+def first_inaccessible(path: Path, *, to_make: bool = False) -> Path | None:
+    """Return the first folder on the way to `path`, or `path` itself, that this process may not
+    use.
 
-    A file that does not exist is no matter, unless it is `to_make`: then its folder has to take it.
+    Return None if there is none. A path that does not exist counts as usable, except that with
+    `to_make` the last existing folder has to be writable.
     """
     path = folder = path.absolute()
-    for place in (*reversed(path.parents), path):
-        if not place.exists():
+    for step in (*reversed(path.parents), path):
+        if not step.exists():
             return folder if to_make and not _may(folder, os.W_OK | os.X_OK) else None
-        needed = os.X_OK if place.is_dir() else 0
-        if not _may(place, needed | os.R_OK | os.W_OK if place == path else needed):
-            return place
-        folder = place
+        needed = os.X_OK if step.is_dir() else 0
+        if not _may(step, needed | os.R_OK | os.W_OK if step == path else needed):
+            return step
+        folder = step
     return None
 
 
-def explained(place: Path) -> str:
-    """Why this process may not use a file or folder that is closed to it."""
-    me, owner = this_user(), owner_of(place)
+def why_inaccessible(path: Path) -> str:
+    """Return why this process may not use a path that `first_inaccessible` has returned."""
+    me, owner = this_user(), owner_of(path)
     if owner == me:
-        return f"{place} is write-protected, also for {me}, its owner"
-    return f"{place} belongs to {owner}, and this process runs as {me}"
+        return f"{path} is write-protected, also for {me}, its owner"
+    return f"{path} belongs to {owner}, and this process runs as {me}"
 
 
 def _may(path: Path, needed: int) -> bool:
     return os.access(path, needed, effective_ids=os.access in os.supports_effective_ids)
 
 
-def _name(user: int) -> str:
-    import pwd  # Not on Windows, where projects may be looked at and tested.
+def _user_name(user: int) -> str:
+    import pwd  # Imported late: Windows has no `pwd`, and projects may be tested there.
 
     try:
         return pwd.getpwuid(user).pw_name
     except KeyError:  # In a container users often have no names.
         return f"user {user}"
+
+
+closed = first_inaccessible
+explained = why_inaccessible

@@ -1,11 +1,11 @@
-"""`lock("name")`: one process of the whole cluster at a time.  `leader_only`: on one machine of all.
+"""Named locks that one process of the whole cluster holds at a time, and `leader_only`.
 
-A process that wants a lock inserts a row, its place in the queue, with a token one higher than the last.
-The process with the lowest token has the lock.  The write lock decides which comes
-first.  A thread renews the row while its process lives.  A process that waits polls the local database, and
-deletes rows before its own that were not renewed in time.
+A process that wants a lock inserts a `LockPlace` row, its place in the lock's queue, with a token
+higher than all earlier ones. The write lock orders these inserts. The process with the lowest token
+holds the lock. A thread renews the row's lease for as long as the process lives. A waiting process
+polls its local database, and deletes the rows ahead of its own whose lease has expired.
 
-A process may lose a lock without noticing, as with every lease: see `HeldLock.confirm`.
+As with every lease, a process may lose the lock without noticing: see `HeldLock.confirm`.
 """
 
 from __future__ import annotations
@@ -33,39 +33,43 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
+__all__ = ["leader_only", "lock"]
+
 P = ParamSpec("P")
 R = TypeVar("R")
 
 logger = logging.getLogger("raftdjango.locks")
 
 LEASE_S = 15.0
-"""How long others wait for a process that died."""
-RENEWALS = 3
-"""Within a lease: a slow one does no harm."""
+"""The default lease: how long other processes wait for a holder that has died."""
+RENEWALS_PER_LEASE = 3
+"""A lease is renewed several times before it would expire, so that one slow renewal does no harm.
+"""
 POLL_S = 0.05
 
 
 class HeldLock:
-    """A place in the line for a lock, and soon the lock itself."""
+    """One process' place in the queue of a lock. `with lock(...)` returns it once it is first."""
 
     def __init__(self, name: str, *, using: str, lease_s: float) -> None:
         self.name = name
         self.using = using
         self.lease_s = lease_s
         self.token = 0
-        """Larger than those of all earlier holders: a service that keeps the largest it has seen
-        can refuse writes of a process that has lost the lock without noticing."""
+        """The fencing token, which is larger than those of all earlier holders. A service that
+        remembers the largest token it has seen can refuse a process that has lost the lock.
+        """
         self.lost = False
-        """Whether it is known that others may have the lock."""
-        self._place = 0
-        self._let_pass: set[tuple[int, int]] = set()
+        """Whether this process knows that it no longer holds the lock."""
+        self._place_id = 0
+        self._spared: set[tuple[int, int]] = set()
 
-    # -- what the holder may use ---------------------------------------------------------------
+    # -- for the holder ------------------------------------------------------------------------
 
     def confirm(self) -> None:
-        """Have the present `atomic()` block commit only if the lock is still held; else raise `LockLost`.
+        """Let the current transaction commit only if the lock is still held, and renew the lease.
 
-        This renews the lease, too.
+        Raise `LockLost` if another process may hold the lock.
         """
         connection = connections[self.using]
         if not connection.in_atomic_block:
@@ -76,33 +80,33 @@ class HeldLock:
         self._renew()
 
     def renew(self) -> None:
-        """Keep the lock for another lease; raises `LockLost` if another process may have had it since."""
+        """Renew the lease, or raise `LockLost` if another process may have held the lock since."""
         with transaction.atomic(using=self.using):
             self._renew()
 
     def _renew(self) -> None:
-        if self.lost or not self._places().filter(pk=self._place).update(
-            renewed_ms=self._locked_now_ms()
+        if self.lost or not self._places().filter(pk=self._place_id).update(
+            renewed_ms=self._now_ms_under_write_lock()
         ):
-            self._lose()
+            self._raise_lost()
 
-    def _lose(self) -> None:
+    def _raise_lost(self) -> None:
         self.lost = True
         raise LockLost(
             f"The lock {self.name!r} is lost: this process did not renew it for {self.lease_s:g} "
             "seconds, and another one may have it. Stop the work that needs it, or take it again."
         )
 
-    # -- the line ------------------------------------------------------------------------------
+    # -- the queue -----------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Take the last place in the line."""
+        """Take the last place in the queue."""
 
         @atomic_retry(using=self.using)
         def last_place() -> LockPlace:
-            now_ms = self._locked_now_ms()
+            now_ms = self._now_ms_under_write_lock()
             lock, _ = NamedLock.objects.using(self.using).get_or_create(name=self.name)
-            # Past the last one, also if a restored backup has set that back.
+            # Cluster time keeps the tokens growing even if a restore has set `last_token` back.
             lock.last_token = max(lock.last_token + 1, now_ms)
             lock.save()
             return self._places().create(
@@ -114,45 +118,53 @@ class HeldLock:
             )
 
         place = last_place()
-        self._place, self.token = place.pk, place.token
+        self._place_id, self.token = place.pk, place.token
 
     def is_first(self) -> bool:
-        """Whether the lock is this process'; removes places before its own whose time is over."""
-        line = list(self._places().filter(token__lte=self.token).order_by("token"))
-        if not line or line[-1].pk != self._place:
-            self._lose()
-        return all(self._removed(place) for place in line[:-1])
+        """Return whether this process holds the lock, after deleting expired places ahead of its
+        own.
+        """
+        queue = list(self._places().filter(token__lte=self.token).order_by("token"))
+        if not queue or queue[-1].pk != self._place_id:
+            self._raise_lost()
+        return all(self._remove_if_expired(place) for place in queue[:-1])
 
     def is_taken(self) -> bool:
-        """Whether another process has the lock, as far as this machine knows."""
+        """Return whether the local database shows a place in the queue whose lease is running."""
         now_ms = self._now_ms()
         return any(_is_alive(place, now_ms) for place in self._places())
 
     def leave(self) -> None:
-        """Give the lock back, or the place."""
+        """Leave the queue, which releases the lock if this process holds it."""
         self.lost = True
-        self._places().filter(pk=self._place).delete()
+        self._places().filter(pk=self._place_id).delete()
 
-    def _removed(self, place: LockPlace) -> bool:
+    def _remove_if_expired(self, place: LockPlace) -> bool:
+        """Delete another process' place if its lease has expired, and return whether it was
+        deleted.
+        """
         if _is_alive(place, self._now_ms()):
             return False
         asked_at = time.monotonic()
         with transaction.atomic(using=self.using):
-            self._locked_now_ms()
-            # After a long wait, the holder's renewal may be behind this transaction in the queue: let it pass once.
-            has_waited = 1000 * (time.monotonic() - asked_at) > place.lease_ms / RENEWALS
-            if has_waited and (place.pk, place.renewed_ms) not in self._let_pass:
-                self._let_pass.add((place.pk, place.renewed_ms))
+            self._now_ms_under_write_lock()
+            # If the write lock took long to get, the holder's renewal may be queued behind this
+            # transaction. Spare the place once, so that the renewal can pass.
+            has_waited = 1000 * (time.monotonic() - asked_at) > place.lease_ms / RENEWALS_PER_LEASE
+            if has_waited and (place.pk, place.renewed_ms) not in self._spared:
+                self._spared.add((place.pk, place.renewed_ms))
                 return False
-            # If it was renewed meanwhile, this deletes nothing.
+            # If the place was renewed meanwhile, this deletes nothing.
             deleted, _ = self._places().filter(pk=place.pk, renewed_ms=place.renewed_ms).delete()
         return deleted > 0
 
     def _places(self) -> QuerySet[LockPlace]:
         return LockPlace.objects.using(self.using).filter(lock=self.name)
 
-    def _locked_now_ms(self) -> int:
-        """Take the write lock, then read the time: waiting in the queue must not shorten a lease."""
+    def _now_ms_under_write_lock(self) -> int:
+        """Take the write lock and only then read the time, so that the wait does not shorten a
+        lease.
+        """
         connection: Any = connections[self.using]
         connection.replication.transaction.take_lock()
         return self._now_ms()
@@ -163,10 +175,12 @@ class HeldLock:
 
 
 class lock(ContextDecorator):  # noqa: N801 - used as a function
-    """Have a lock while the block, or the decorated function, runs; others wait in line for it.
+    """Hold a named lock while a `with` block or a decorated function runs. Other processes queue
+    for it.
 
-    `timeout`: how many seconds to wait for it at most, then raise `LockNotAcquired`; 0 does not wait, None
-    waits for ever.  `lease`: after how many seconds others may go on if this process dies or stalls.
+    `timeout` is the number of seconds to wait before raising `LockNotAcquired`: 0 does not wait,
+    and None waits for ever. `lease` is the number of seconds after which others may take the lock
+    if this process dies or stalls.
     """
 
     def __init__(
@@ -182,23 +196,23 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         self.lease = lease
         self.using = using
         self._held: HeldLock | None = None
-        self._keeper: Keeper | None = None
+        self._renewer: _LeaseRenewer | None = None
 
     def _recreate_cm(self) -> lock:
-        """One for each call of a decorated function."""
+        """Return a new instance for each call of a decorated function, since calls may overlap."""
         return lock(self.name, timeout=self.timeout, lease=self.lease, using=self.using)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:  # type: ignore[override]
-        """Have `function` run with the lock."""
+        """Decorate a function so that each call holds the lock."""
         if (
             iscoroutinefunction(function)
             or inspect.isgeneratorfunction(function)
             or inspect.isasyncgenfunction(function)
         ):
             raise TypeError(
-                f"lock({self.name!r}) cannot decorate {getattr(function, '__qualname__', function)}: its "
-                "body would run after the lock is given back. Decorate a function that is neither async "
-                "nor a generator."
+                f"lock({self.name!r}) cannot decorate "
+                f"{getattr(function, '__qualname__', function)}: its body would run after the "
+                "lock is given back. Decorate a function that is neither async nor a generator."
             )
         return super().__call__(function)
 
@@ -209,17 +223,17 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
                 f"This lock({self.name!r}) is in use already; make one for each block."
             )
         held = HeldLock(self.name, using=database_of_locks(self.using), lease_s=self.lease)
-        _refuse_nested(held)
+        _refuse_inside_transaction(held)
         if self.timeout == 0 and held.is_taken():
             raise self._not_acquired()
         held.join()
-        keeper = Keeper(held)
+        renewer = _LeaseRenewer(held)
         try:
             self._wait(held)
         except BaseException:
-            keeper.end()
+            renewer.stop_and_release()
             raise
-        self._held, self._keeper = held, keeper
+        self._held, self._renewer = held, renewer
         return held
 
     def __exit__(
@@ -228,10 +242,10 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Give it back."""
-        keeper, self._keeper, self._held = self._keeper, None, None
-        assert keeper is not None
-        keeper.end()
+        """Release the lock."""
+        renewer, self._renewer, self._held = self._renewer, None, None
+        assert renewer is not None
+        renewer.stop_and_release()
 
     def _wait(self, held: HeldLock) -> None:
         deadline = None if self.timeout is None else time.monotonic() + self.timeout
@@ -242,28 +256,26 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
 
     def _not_acquired(self) -> LockNotAcquired:
         return LockNotAcquired(
-            f"Another process has the lock {self.name!r}, and had it for all of the {self.timeout:g} "
-            "seconds that this one was to wait."
+            f"Another process has the lock {self.name!r}, and had it for all of the "
+            f"{self.timeout:g} seconds that this one was to wait."
         )
 
 
-class Keeper:
-    """Renews a place in the line from another thread, until `end`."""
+class _LeaseRenewer:
+    """A thread that renews the lease of a place in the queue."""
 
     def __init__(self, held: HeldLock) -> None:
         self._held = held
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
-        connection: Any = connections[held.using]
-        if (
-            not connection.in_atomic_block
-        ):  # Inside a test's transaction no other thread could write.
-            self._thread = threading.Thread(target=self._keep, name="raftdjango-lock", daemon=True)
+        # While this thread's transaction is open, another thread could not write the renewal.
+        if not connections[held.using].in_atomic_block:
+            self._thread = threading.Thread(target=self._run, name="raftdjango-lock", daemon=True)
             self._thread.start()
 
-    def end(self) -> None:
-        """Renew it no more, and give it back."""
-        self._ended.set()
+    def stop_and_release(self) -> None:
+        """Stop renewing, and leave the queue. If that fails, the lease expires by itself."""
+        self._stopped.set()
         if self._thread is not None:
             self._thread.join()
         try:
@@ -276,11 +288,13 @@ class Keeper:
                 error,
             )
 
-    def _keep(self) -> None:
+    def _run(self) -> None:
         held = self._held
         try:
             began = time.monotonic()
-            while not self._ended.wait(began + held.lease_s / RENEWALS - time.monotonic()):
+            while not self._stopped.wait(
+                began + held.lease_s / RENEWALS_PER_LEASE - time.monotonic()
+            ):
                 began = time.monotonic()
                 try:
                     held.renew()
@@ -294,10 +308,11 @@ class Keeper:
 
 
 def leader_only(function: Callable[P, R]) -> Callable[P, R | None]:
-    """Run the function only on the machine that leads the cluster; elsewhere it does nothing, and gives None.
+    """Run the decorated function only on the leader's machine. Elsewhere the call returns None.
 
-    For jobs that every machine's cron starts at the same time.  If the leader changes at that very moment, the
-    job runs on two machines or on none: take a lock, or use the scheduler, where that matters.
+    This suits jobs that cron starts on every machine at the same time. If the leader changes at
+    that moment, the job runs on two machines or on none; where that matters, take a lock or use the
+    Celery scheduler.
     """
 
     @functools.wraps(function)
@@ -308,7 +323,7 @@ def leader_only(function: Callable[P, R]) -> Callable[P, R | None]:
 
 
 def leads(using: str | None = None) -> bool:
-    """Whether this machine's node leads the cluster, as a majority has just confirmed."""
+    """Return whether this machine's node is the leader, as a majority has just confirmed."""
     connection: Any = connections[database_of_locks(using)]
     client, timeout_s = connection.replication.client, get_settings().commit_timeout_s
     before = client.status(timeout_s=timeout_s)
@@ -320,18 +335,19 @@ def leads(using: str | None = None) -> bool:
 
 
 def database_of_locks(using: str | None = None) -> str:
-    """The replicated database that keeps the locks."""
+    """Return the alias of the database that stores the locks, which has to be replicated."""
     alias = using or router.db_for_write(LockPlace)
     if alias not in replicated_aliases():
         raise ValueError(
-            f"Locks need a replicated database, and {alias!r} is none. Name one with using=..., or add "
-            "'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS."
+            f"Locks need a replicated database, and {alias!r} is none. Name one with using=..., "
+            "or add 'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS."
         )
     return alias
 
 
 def _is_alive(place: LockPlace, now_ms: int) -> bool:
-    # One from the future came with the backup of another cluster, whose time this one may never reach.
+    # A renewal far in the future came with the backup of another cluster, whose time this cluster
+    # may never reach. It counts as expired.
     return abs(now_ms - place.renewed_ms) <= place.lease_ms
 
 
@@ -339,11 +355,12 @@ def _holder() -> str:
     return f"{get_settings().node_id} (process {os.getpid()})"
 
 
-def _refuse_nested(held: HeldLock) -> None:
-    # Blocks that stand for "no block" in Django's own TestCase do not count.
+def _refuse_inside_transaction(held: HeldLock) -> None:
+    # Like Django's `atomic(durable=True)`, ignore the blocks that Django's `TestCase` opens.
     blocks = connections[held.using].atomic_blocks
     if any(not getattr(block, "_from_testcase", False) for block in blocks):
         raise transaction.TransactionManagementError(
-            f"lock({held.name!r}) was entered inside an atomic() block of {held.using!r}, and others would "
-            "see it only after the block. Take the lock first and begin the block inside of it."
+            f"lock({held.name!r}) was entered inside an atomic() block of {held.using!r}, and "
+            "others would see it only after the block. Take the lock first and begin the block "
+            "inside of it."
         )

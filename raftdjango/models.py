@@ -1,11 +1,12 @@
-"""`ReplicatedModel`, and the models of the product's own tables.
+"""`ReplicatedModel` for projects, and the models of raftdjango's own tables.
 
-The tables of `ProductModel`s are made, upgraded and written by the applier alone, as part of applying log
-entries, so they are equal on every node at equal applied index.  These models are unmanaged: migrations
-make no tables for them, and nothing here writes them.  They live in every replicated database; say which
-with `.using(alias)` where that is not `default`.
+Each `SystemTableModel` gives read access to a system table. Only the applier creates, upgrades and
+writes these tables, while it applies log entries, so they are equal on all nodes at the same
+applied index. The models are unmanaged. Every replicated database has the tables: choose one with
+`.using(alias)`.
 
-`NamedLock` and `LockPlace` are ordinary models, which `raftdjango.locks` writes as any project would.
+`NamedLock` and `LockPlace` are ordinary models, which `raftdjango.locks` writes as any project
+would.
 """
 
 from __future__ import annotations
@@ -15,25 +16,25 @@ from typing import Any, ClassVar, NoReturn
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-TABLE_PREFIX = "raftdjango_"
+__all__ = ["ReplicatedModel"]
 
 
 class ReplicatedModel(models.Model):
-    """Base of models kept in a replicated database beside a plain `default`.
+    """The base class of models that live in a replicated database while `default` is a plain one.
 
-    Needs `raftdjango.routers.ReplicatedRouter` in `DATABASE_ROUTERS`.  Where `default` itself is
-    replicated, every model is, and this base is not needed.
+    It needs `raftdjango.routers.ReplicatedRouter` in `DATABASE_ROUTERS`. If `default` itself is
+    replicated, all models are, and they do not need this base class.
     """
 
     replicated_alias: ClassVar[str] = ""
-    """Which replicated alias keeps the rows; the first in `DATABASES` if not given."""
+    """The alias that stores the rows. The default is the first replicated alias of `DATABASES`."""
 
     class Meta:
         abstract = True
 
 
 class ReadOnly(TypeError):
-    """One of the product's own tables was to be written."""
+    """Code tried to write to a system table through its model."""
 
     def __init__(self, model: type[models.Model]) -> None:
         super().__init__(
@@ -43,7 +44,7 @@ class ReadOnly(TypeError):
 
 
 class ReadOnlyQuerySet(models.QuerySet[Any]):
-    """Refuses every method that writes."""
+    """A queryset whose writing methods all raise `ReadOnly`."""
 
     def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise ReadOnly(self.model)
@@ -54,8 +55,8 @@ class ReadOnlyQuerySet(models.QuerySet[Any]):
     abulk_create = abulk_update = aupdate = adelete = _refuse
 
 
-class ProductModel(models.Model):
-    """Base of the models below: reads only."""
+class SystemTableModel(models.Model):
+    """The base class of the read-only models of the system tables."""
 
     objects = ReadOnlyQuerySet.as_manager()
 
@@ -65,16 +66,14 @@ class ProductModel(models.Model):
         default_permissions = ()
 
     def save(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Refuse."""
         raise ReadOnly(type(self))
 
     def delete(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Refuse."""
         raise ReadOnly(type(self))
 
 
-class State(ProductModel):
-    """How far this database is: one row."""
+class State(SystemTableModel):
+    """The one row that says which cluster the database belongs to, and its applied index."""
 
     id = models.PositiveSmallIntegerField(primary_key=True)
     format = models.PositiveIntegerField(_("format"))
@@ -83,9 +82,9 @@ class State(ProductModel):
     time_ms = models.PositiveBigIntegerField(_("cluster time"))
     schema_version = models.PositiveBigIntegerField(_("schema version"))
     cluster_id = models.BinaryField(_("cluster id"), null=True)
-    group_name = models.TextField(_("group"), null=True)  # noqa: DJ001 - NULL until it forms
+    group_name = models.TextField(_("group"), null=True)  # noqa: DJ001 - NULL until bootstrap
 
-    class Meta(ProductModel.Meta):
+    class Meta(SystemTableModel.Meta):
         db_table = "raftdjango_state"
         verbose_name = _("applied state")
         verbose_name_plural = _("applied states")
@@ -94,15 +93,15 @@ class State(ProductModel):
         return f"{self.group_name or 'not formed'} at {self.applied_index}"
 
 
-class Outcome(ProductModel):
-    """What became of a proposal, kept as long as a worker may ask again."""
+class Outcome(SystemTableModel):
+    """The verdict on a proposal, which is kept while a worker may send the proposal again."""
 
     proposal_id = models.BinaryField(_("proposal id"), primary_key=True)
     expires_at_ms = models.PositiveBigIntegerField(_("expires at"))
     log_index = models.PositiveBigIntegerField(_("log index"))
     verdict = models.BinaryField(_("verdict"))
 
-    class Meta(ProductModel.Meta):
+    class Meta(SystemTableModel.Meta):
         db_table = "raftdjango_outcome"
         verbose_name = _("outcome")
         verbose_name_plural = _("outcomes")
@@ -111,14 +110,14 @@ class Outcome(ProductModel):
         return bytes(self.proposal_id).hex()
 
 
-class Member(ProductModel):
-    """A node of the cluster, its address, and the data directory it is bound to."""
+class Member(SystemTableModel):
+    """A node of the cluster, with its address and the incarnation of its data directory."""
 
     node_id = models.TextField(_("node"), primary_key=True)
     url = models.TextField(_("address"))
     incarnation = models.BinaryField(_("incarnation"), null=True)
 
-    class Meta(ProductModel.Meta):
+    class Meta(SystemTableModel.Meta):
         db_table = "raftdjango_member"
         verbose_name = _("member")
         verbose_name_plural = _("members")
@@ -127,13 +126,13 @@ class Member(ProductModel):
         return self.node_id
 
 
-class Key(ProductModel):
-    """The next auto-increment key of a table that no node has been given."""
+class Key(SystemTableModel):
+    """The lowest automatic key of a table that no worker has reserved yet."""
 
     table_name = models.TextField(_("table"), primary_key=True)
     next_key = models.PositiveBigIntegerField(_("next key"))
 
-    class Meta(ProductModel.Meta):
+    class Meta(SystemTableModel.Meta):
         db_table = "raftdjango_key"
         verbose_name = _("key allocator")
         verbose_name_plural = _("key allocators")
@@ -142,14 +141,14 @@ class Key(ProductModel):
         return self.table_name
 
 
-class Lock(ProductModel):
-    """A named lock held through the log, such as that of migrations."""
+class Lock(SystemTableModel):
+    """A lock that log entries take and release, such as the lock of `migrate`."""
 
     name = models.TextField(_("name"), primary_key=True)
     holder = models.BinaryField(_("holder"))
     until_ms = models.PositiveBigIntegerField(_("held until"))
 
-    class Meta(ProductModel.Meta):
+    class Meta(SystemTableModel.Meta):
         db_table = "raftdjango_lock"
         verbose_name = _("lock")
         verbose_name_plural = _("locks")
@@ -158,13 +157,13 @@ class Lock(ProductModel):
         return self.name
 
 
-class Change(ProductModel):
-    """At which log index a table was changed last, since the schema was."""
+class Change(SystemTableModel):
+    """The log index of the last change to a table since the last change of the schema."""
 
     name = models.TextField(_("table"), primary_key=True)
     log_index = models.PositiveBigIntegerField(_("log index"))
 
-    class Meta(ProductModel.Meta):
+    class Meta(SystemTableModel.Meta):
         db_table = "raftdjango_changes"
         verbose_name = _("last change")
         verbose_name_plural = _("last changes")
@@ -174,13 +173,13 @@ class Change(ProductModel):
 
 
 class NamedLock(ReplicatedModel):
-    """A lock of `raftdjango.locks`, and the last token that it has given."""
+    """A lock of `raftdjango.locks`, with the last token that was issued for it."""
 
     name = models.CharField(_("name"), max_length=200, primary_key=True)
     last_token = models.PositiveBigIntegerField(_("last token"), default=0)
 
     class Meta:
-        db_table = "raft_named_lock"  # Names with TABLE_PREFIX are the applier's.
+        db_table = "raft_named_lock"  # The prefix "raftdjango_" is for system tables.
         default_permissions = ()
         verbose_name = _("named lock")
         verbose_name_plural = _("named locks")
@@ -190,15 +189,15 @@ class NamedLock(ReplicatedModel):
 
 
 class LockPlace(ReplicatedModel):
-    """A process that has a lock or waits for it.  The lowest token has the lock."""
+    """A process that holds a named lock or waits for it. The lowest token holds the lock."""
 
     lock = models.ForeignKey(NamedLock, models.CASCADE, verbose_name=_("lock"))
     token = models.PositiveBigIntegerField(_("token"))
     holder = models.TextField(_("holder"))
     renewed_ms = models.PositiveBigIntegerField(_("renewed at"))
-    """In cluster time."""
+    """The cluster time of the last renewal."""
     lease_ms = models.PositiveBigIntegerField(_("lease"))
-    """Others may delete the row if it was not renewed for this long."""
+    """Other processes may delete the row if it has not been renewed for this long."""
 
     class Meta:
         db_table = "raft_lock_place"
@@ -214,7 +213,9 @@ class LockPlace(ReplicatedModel):
 
 
 class Cluster(models.Model):
-    """No table: gives the admin's cluster page its place in the index and its permission."""
+    """A model without a table, which gives the cluster page its permissions and its link in the
+    admin.
+    """
 
     class Meta:
         managed = False

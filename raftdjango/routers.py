@@ -1,4 +1,4 @@
-"""`ReplicatedRouter`: some models in a replicated database, all others where they were."""
+"""`ReplicatedRouter`, for projects that replicate only some of their models."""
 
 from __future__ import annotations
 
@@ -8,19 +8,21 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.conf import replicated_aliases
-from raftdjango.models import ProductModel, ReplicatedModel
+from raftdjango.models import ReplicatedModel, SystemTableModel
 
 if TYPE_CHECKING:
     from django.db.models import Model
 
+__all__ = ["ReplicatedRouter"]
+
 
 def replicated_alias_of(model: type[Model]) -> str | None:
-    """The alias that keeps a `ReplicatedModel`; None for any other model.
+    """Return the alias that stores a `ReplicatedModel` or a system table, or None for other models.
 
-    The hidden table of a many-to-many field goes with the model that declares the field.
+    The automatic table of a many-to-many field is stored with the model that declares the field.
     """
     owner = model._meta.auto_created or model
-    if not isinstance(owner, type) or not issubclass(owner, ReplicatedModel | ProductModel):
+    if not isinstance(owner, type) or not issubclass(owner, ReplicatedModel | SystemTableModel):
         return None
     aliases = replicated_aliases()
     chosen = str(getattr(owner, "replicated_alias", "")) or (aliases[0] if aliases else "")
@@ -28,25 +30,26 @@ def replicated_alias_of(model: type[Model]) -> str | None:
 
 
 class ReplicatedRouter:
-    """Sends each `ReplicatedModel` to its replicated alias and keeps every other model out of it.
+    """Routes each `ReplicatedModel` to its replicated alias, and keeps other models out of that
+    alias.
 
-    Where `default` itself is replicated it has no opinion about other models.
+    If `default` itself is replicated, the router has no opinion about other models.
     """
 
     copy = ""
-    """The alias of a backup while `dumpdata` reads it: then replicated models are there, too."""
+    """The alias of a backup file while `dumpdata` reads it. A backup contains replicated models
+    too.
+    """
 
     def db_for_read(self, model: type[Model], **hints: Any) -> str | None:
-        """Where its rows are."""
-        # Those that belong to a row of a copy are there, too.
+        # While a backup is dumped, related rows have to come from the backup as well.
         return None if self.copy else replicated_alias_of(model)
 
     def db_for_write(self, model: type[Model], **hints: Any) -> str | None:
-        """Where its rows are."""
         return replicated_alias_of(model)
 
     def allow_relation(self, obj1: Model, obj2: Model, **hints: Any) -> bool | None:
-        """No foreign key may cross from one database into another."""
+        """Forbid relations between a replicated model and a model of another database."""
         first, second = replicated_alias_of(type(obj1)), replicated_alias_of(type(obj2))
         if first is None and second is None:
             return None
@@ -55,11 +58,11 @@ class ReplicatedRouter:
     def allow_migrate(
         self, db: str, app_label: str, model_name: str | None = None, **hints: Any
     ) -> bool | None:
-        """Each table is made only where its rows go."""
+        """Allow a model's table only in the database that stores its rows."""
         if model_name is None:
             return None
         try:
-            # The model in `hints` is the migration's own and has lost its abstract bases.
+            # The model in `hints` is a historical one, which has lost its abstract base classes.
             alias = replicated_alias_of(apps.get_model(app_label, model_name))
         except LookupError:
             return None

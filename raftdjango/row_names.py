@@ -1,4 +1,4 @@
-"""Tables and rows by the names that people know: models and keys."""
+"""Names tables and rows in error messages by their model and primary key."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def model_label(table: str) -> str | None:
-    """`app_label.Model` of a table; None where there is no such model (any more)."""
+    """Return `app_label.Model` for a table, or None if no installed model has this table."""
     if not table or not apps.models_ready:
         return None
     for model in apps.get_models(include_auto_created=True):
@@ -21,7 +21,7 @@ def model_label(table: str) -> str | None:
 
 
 def row_name(table: str, key: Sequence[Any]) -> str:
-    """`booking.Seat 17`, or with the table's name where no model has it."""
+    """Return a name such as `booking.Seat 17`. A table without a model keeps its own name."""
     name = model_label(table) or table
     if not key:
         return name

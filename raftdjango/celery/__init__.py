@@ -1,6 +1,6 @@
-"""Celery on a replicated database: a scheduler on every machine, and tasks that are not lost.
+"""Celery on a replicated database: a scheduler that runs on every machine, and an outbox for tasks.
 
-For projects that have Celery installed; nothing else of `raftdjango` imports this package.
+This app needs Celery. No other part of `raftdjango` imports it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ __all__ = ["Scheduler", "send"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import what needs models only when it is asked for: Django imports this package before it has any."""
+    """Import the public names lazily: they need models, and Django imports this package before
+    those.
+    """
     if name == "Scheduler":
         from raftdjango.celery.scheduler import Scheduler
 

@@ -1,6 +1,6 @@
-"""Which scheduler is active, which processes wait for locks, and what is not sent yet.
+"""Admin pages for the named locks, which show the active scheduler, and for the outbox.
 
-The schedule and its last runs have pages of django-celery-beat's own.
+django-celery-beat has its own pages for the schedule and its last runs.
 """
 
 from __future__ import annotations
@@ -18,44 +18,44 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
 
 
-class Watched(admin.ModelAdmin):  # type: ignore[type-arg]
-    """Nothing here is added or changed by hand."""
+class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
+    """An admin page on which no user may add or change rows: only raftdjango writes them."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """No user has this permission: the product writes these rows."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """No user has this permission: the product writes these rows."""
         return False
 
 
 @admin.register(LockPlace)
-class LockPlaceAdmin(Watched):
-    """Holders of locks, the active scheduler among them, and the processes that wait."""
+class LockPlaceAdmin(ReadOnlyAdmin):
+    """Lists the processes that hold a lock, such as the active scheduler, and those that wait for
+    one.
+    """
 
-    list_display = ("lock", "holder", "token", "has_it")
+    list_display = ("lock", "holder", "token", "holds_lock")
     ordering = ("lock", "token")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[LockPlace]:
-        """Also remember which process is first in each line."""
+        """Return the places, and remember the lowest token of each lock for `holds_lock`."""
         places = super().get_queryset(request)
-        self._first = dict(places.order_by("-token").values_list("lock", "token"))
+        self._lowest_tokens = dict(places.order_by("-token").values_list("lock", "token"))
         return places
 
     @admin.display(description=_("has the lock"), boolean=True)
-    def has_it(self, place: LockPlace) -> bool:
-        """Whether it is first in the line."""
-        return self._first.get(place.lock_id) == place.token
+    def holds_lock(self, place: LockPlace) -> bool:
+        """Return whether this place is the first in its lock's queue."""
+        return self._lowest_tokens.get(place.lock_id) == place.token
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Locks end by themselves."""
+        """Deny deletion: the lock of a dead process expires by itself."""
         return False
 
 
 @admin.register(Message)
-class MessageAdmin(Watched):
-    """Tasks that are committed and not sent.  To delete one is to cancel it."""
+class MessageAdmin(ReadOnlyAdmin):
+    """Lists the tasks that are committed but not sent yet. Deleting one cancels it."""
 
     list_display = ("task", "task_id", "written_at", "error")
     list_filter = ("task",)

@@ -1,4 +1,4 @@
-"""The Django application of the outbox, the maintenance tasks and the scheduler."""
+"""Configures the Django app that has the outbox, the scheduler and the maintenance tasks."""
 
 from __future__ import annotations
 
@@ -7,14 +7,12 @@ from django.utils.translation import gettext_lazy as _
 
 
 class CeleryConfig(AppConfig):
-    """Registers checks, and what messages need."""
-
     name = "raftdjango.celery"
     label = "raftdjango_celery"
     verbose_name = _("Tasks")
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register them."""
+        """Register the check of the broker, and the receivers of Celery's signals."""
         import raftdjango.celery.checks
-        import raftdjango.celery.following  # noqa: F401
+        import raftdjango.celery.wait_for_sender  # noqa: F401

@@ -1,4 +1,4 @@
-"""A check for brokers that lose tasks and suit development only."""
+"""A system check for brokers that lose tasks, and so suit only development."""
 
 from __future__ import annotations
 
@@ -8,31 +8,32 @@ from celery import current_app
 from django.conf import settings
 from django.core.checks import CheckMessage, register
 
-from raftdjango.checks.reading import warning
+from raftdjango.checks.messages import warning
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from django.apps import AppConfig
 
-FORGETFUL = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
-"""Transports of kombu that delete a message before the task has run, whatever `acks_late` says."""
+LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
+"""The kombu transports that delete a message before its task has run, even with `acks_late`."""
 
 
 @register("raftdjango")
 def check_broker(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """W081: a broker that loses running tasks, outside of development."""
+    """Warn of a broker that loses running tasks, unless `DEBUG` is on (W081)."""
     if settings.DEBUG:
         return []
     transport = current_app.connection_for_write().transport_cls
-    if transport not in FORGETFUL:
+    if transport not in LOSSY_TRANSPORTS:
         return []
     return [
         warning(
             "W081",
-            f"Celery's broker is {transport!r}, which loses the tasks that run when a worker is killed.",
+            f"Celery's broker is {transport!r}, which loses the tasks that run when a worker is "
+            "killed.",
             "Use RabbitMQ or Redis, and task_acks_late = True for tasks that may run twice.",
         )
     ]

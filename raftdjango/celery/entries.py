@@ -1,7 +1,8 @@
-"""Schedule entries that know when they are due, to the moment, whichever machine asks.
+"""Computes the exact due times of periodic tasks, with the same result on every machine.
 
-django-celery-beat stores when a task was sent last.  Here that field has the time at which it was *due*.  So
-the next due time follows from the row alone: a successor finds the same one, and misses none in between.
+django-celery-beat stores in `last_run_at` when a task was last sent. Here that field holds the time
+at which the task was *due*. So the next due time follows from the row alone: a scheduler that takes
+over computes the same one, and skips none.
 """
 
 from __future__ import annotations
@@ -24,62 +25,71 @@ SECOND = timedelta(seconds=1)
 
 
 class DueEntry(ModelEntry):  # type: ignore[misc]
-    """A periodic task of the database."""
+    """The schedule entry for one `PeriodicTask` row."""
 
     def __init__(self, model: PeriodicTask, app: Any = None) -> None:
         stored = model.last_run_at
         super().__init__(model, app=app)
-        # Not what the base class makes up where there is none.
+        # The base class invents a time if the task has never run. Undo that.
         self.last_run_at = model.last_run_at = stored
 
     @cached_property
     def next_due(self) -> datetime | None:
-        """The first due time after the last one; None: never."""
+        """The first due time after the last one that was sent, or None if the task is never due
+        again.
+        """
         if self.model.one_off and self.model.last_run_at is not None:
             return None
-        return self._after(self._begin)
+        return self._due_after(self._counts_from)
 
     def was_sent(self, due: datetime) -> None:
-        """Go on after this due time."""
+        """Note in memory that this due time was sent, so that `next_due` moves on."""
         self.last_run_at = self.model.last_run_at = due
         self.__dict__.pop("next_due", None)
 
     def due_times(self, now: datetime, catch_up: timedelta) -> Iterator[datetime]:
-        """Due times up to now: all that are younger than `catch_up`, and else the latest one."""
+        """Yield the unsent due times up to `now` that are younger than `catch_up`.
+
+        The latest due time is yielded even if it is older.
+        """
         due = self.next_due
         while due is not None and due <= now:
-            following = None if self.model.one_off else self._after(due)
+            following = None if self.model.one_off else self._due_after(due)
             if due > now - catch_up or following is None or following > now:
                 yield due
             elif isinstance(self.schedule, schedules.schedule) and self.schedule.run_every:
-                # Thousands may have passed: go on right before those that count.
+                # Thousands of intervals may have passed: jump to just before the catch-up period.
                 skipped = (now - catch_up - due) // self.schedule.run_every
                 following = max(following, due + skipped * self.schedule.run_every)
             due = following
 
     @property
-    def _begin(self) -> datetime:
-        """The next due time is the first one after this."""
+    def _counts_from(self) -> datetime:
+        """The time after which the next due time is sought."""
         model = self.model
         begin: datetime = model.last_run_at or model.date_changed
         if model.start_time is not None and (
             model.last_run_at is None or model.last_run_at < model.start_time
         ):
-            # An interval begins with the start time itself.
+            # Go one step back, so that the start time itself can be the first due time.
             step = getattr(self.schedule, "run_every", None) or SECOND
             return model.start_time - step  # type: ignore[no-any-return]
         return begin
 
-    def _after(self, last: datetime) -> datetime | None:
-        # Schedules say how long it is from now; told that now is the last time, they give the distance.
-        last = last.astimezone(UTC)  # Elsewhere a sum would not count the hour that a clock skips.
+    def _due_after(self, last: datetime) -> datetime | None:
+        """Return the first due time after `last`, or None if the task expires first or has none."""
+        # A Celery schedule only says how long it is from now to the next run. So pretend that
+        # `last` is now.
+        # Adding in local time would miscount at a change to or from summer time.
+        last = last.astimezone(UTC)
         self.schedule.nowfun = lambda: last
         try:
             due = last + max(self.schedule.remaining_estimate(last), SECOND)
         except Exception as error:
-            # As celery beat does it: one schedule must not stop all others.
+            # As in celery beat, one broken schedule must not stop the others.
             logger.error(
-                "%s never runs, since the next time of %r cannot be found: %s. Correct it in the admin.",
+                "%s never runs, since the next time of %r cannot be found: %s. Correct it in the "
+                "admin.",
                 self.name,
                 self.schedule,
                 error,
@@ -90,13 +100,17 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
 
     @classmethod
     def from_entry(cls, name: str, app: Any = None, **entry: Any) -> DueEntry:
-        """The row of an entry of `beat_schedule`, written only if it differs."""
+        """Return the entry for an item of `beat_schedule`, and write its row only if that has
+        changed.
+        """
         same = PeriodicTask.objects.filter(name=name, **cls._unpack_fields(**entry)).first()
         return cls(same, app=app) if same else super().from_entry(name, app=app, **entry)
 
     @classmethod
     def to_model_schedule(cls, schedule: Any) -> tuple[Any, str]:
-        """The schedule's own row, written only if there is none."""
+        """Return the row of a schedule and its field in `PeriodicTask`. Write the row only if it is
+        new.
+        """
         schedule = schedules.maybe_schedule(schedule)
         for kind, model, field in cls.model_schedules:
             if isinstance(schedule, kind):

@@ -1,4 +1,7 @@
-"""The default schedule of maintenance, for `CELERY_BEAT_SCHEDULE`.  Settings may import this."""
+"""The schedule of the maintenance tasks, for `CELERY_BEAT_SCHEDULE`.
+
+A settings file may import this module, because it needs neither settings nor models.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +9,17 @@ from typing import Any
 
 from celery.schedules import crontab
 
-HOUR_S = 3600
-"""A task that no worker could run for so long is left to the next time."""
+__all__ = ["maintenance"]
+
+EXPIRES_S = 3600
+"""A task that no worker has started within this time is dropped until the next night."""
 
 
 def maintenance(*, backups: str = "", keep: int = 14) -> dict[str, dict[str, Any]]:
-    """Daily, at night: expired sessions, a comparison of all nodes, and backups to a folder, if one is given."""
+    """Return nightly tasks that delete expired sessions and compare the members' databases.
+
+    If `backups` names a folder, a third task writes a backup there and keeps the newest `keep`.
+    """
     nightly: dict[str, tuple[str, crontab, dict[str, Any]]] = {
         "raftdjango: expired sessions": ("clear_sessions", crontab(hour="3", minute="10"), {}),
         "raftdjango: compare the nodes": ("verify", crontab(hour="3", minute="20"), {}),
@@ -27,7 +35,7 @@ def maintenance(*, backups: str = "", keep: int = 14) -> dict[str, dict[str, Any
             "task": f"raftdjango.celery.tasks.{task}",
             "schedule": schedule,
             "kwargs": arguments,
-            "options": {"expire_seconds": HOUR_S},
+            "options": {"expire_seconds": EXPIRES_S},
         }
         for name, (task, schedule, arguments) in nightly.items()
     }

@@ -1,4 +1,4 @@
-"""The outbox: tasks that are committed and not yet sent."""
+"""The table of the outbox."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from raftdjango.models import ReplicatedModel
 
 
 class Message(ReplicatedModel):
-    """A task that the active scheduler has to send.  Sent ones are deleted."""
+    """A committed task that the active scheduler has to send and then delete."""
 
     task = models.TextField(_("task"))
     task_id = models.TextField(_("task id"))
     signature = models.TextField(_("signature"))
-    """As Celery describes a call, in kombu's JSON."""
+    """The task's Celery signature, in kombu's JSON."""
     written_at = models.DateTimeField(_("written at"), auto_now_add=True)
     error = models.TextField(_("error"), blank=True)
-    """Why it cannot be sent, whatever the broker does.  It is not tried again."""
+    """The reason why the task can never be sent. A message with an error is not tried again."""
 
     class Meta:
-        db_table = "raft_outbox"  # Names that begin with raftdjango_ are the applier's.
+        db_table = "raft_outbox"  # The prefix "raftdjango_" is for system tables.
         default_permissions = ("view", "delete")
         ordering: ClassVar = ["pk"]
         verbose_name = _("task to be sent")

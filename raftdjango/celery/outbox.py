@@ -1,7 +1,8 @@
-"""Tasks that must not be lost: written in the transaction that wants them, sent by the active scheduler.
+"""The outbox: a transaction stores a task as a row, and the active scheduler sends it after the
+commit.
 
-A task is sent at least once.  It is sent twice only if a scheduler dies, or loses its lock, between sending
-and deleting the row; both messages have the same task id.
+A task is sent at least once. It is sent twice only if a scheduler dies, or loses its lock, between
+sending the task and deleting the row. Both messages then have the same task id.
 """
 
 from __future__ import annotations
@@ -24,35 +25,38 @@ from raftdjango.celery.models import Message
 if TYPE_CHECKING:
     from celery.result import AsyncResult
 
+__all__ = ["deliver", "send"]
+
 logger = logging.getLogger("raftdjango.celery")
 
 BATCH = 100
-AWAY = (OperationalError, MessageNacked, OSError, Error)
-"""The broker's absence, or that of what it needs: it says nothing about the task."""
+TEMPORARY_ERRORS = (OperationalError, MessageNacked, OSError, Error)
+"""Errors of the broker or the database that say nothing about the task, so it is tried again later.
+"""
 
 
 def send(signature: Signature) -> AsyncResult:
-    """Have a task sent once the present transaction is committed, however long the broker is away.
+    """Send a task once the current transaction has committed, however long the broker is down.
 
-    `send(charge.s(order.pk))`; chains, groups and chords too.
+    For example `send(charge.s(order.pk))`. Chains, groups and chords work too.
     """
-    message, result = message_of(signature)
+    message, result = build_message(signature)
     message.save()
     return result
 
 
-def message_of(signature: Signature) -> tuple[Message, AsyncResult]:
-    """The row that has a task sent, not saved yet, and what will be its result."""
+def build_message(signature: Signature) -> tuple[Message, AsyncResult]:
+    """Return an unsaved outbox row for a signature, and the task's future result."""
     signature = signature.clone()
     _use_absolute_times(signature.options)
     result = signature.freeze()
     name = signature.get("task") or type(signature).__name__
-    described = dumps(signature)  # type: ignore[no-untyped-call]
-    return Message(task=name, task_id=result.id, signature=described), result
+    serialized = dumps(signature)  # type: ignore[no-untyped-call]
+    return Message(task=name, task_id=result.id, signature=serialized), result
 
 
 def _use_absolute_times(options: dict[str, Any]) -> None:
-    """What counts from the sending of a task counts from now, since it may be sent much later."""
+    """Turn `countdown` and `expires` into points in time, since the task may be sent much later."""
     now = current_app.now()
     if (countdown := options.pop("countdown", None)) is not None:
         options["eta"] = now + timedelta(seconds=countdown)
@@ -61,9 +65,10 @@ def _use_absolute_times(options: dict[str, Any]) -> None:
 
 
 def deliver(using: str, *, until: float = math.inf) -> int:
-    """Send the oldest tasks of the outbox; how many.  Raises one of `AWAY` if the broker is.
+    """Send a batch of the oldest tasks of the outbox, and return how many were sent.
 
-    `until`: when to stop at the latest, by the monotonic clock.
+    Stop when `time.monotonic()` passes `until`. Raise one of `TEMPORARY_ERRORS` if the broker or
+    the database is unavailable.
     """
     messages = list(Message.objects.using(using).filter(error="")[:BATCH])
     sent: list[int] = []
@@ -72,9 +77,9 @@ def deliver(using: str, *, until: float = math.inf) -> int:
             if time.monotonic() > until:
                 break
             try:
-                described = loads(message.signature)  # type: ignore[no-untyped-call]
-                Signature.from_dict(described, app=current_app).apply_async()
-            except AWAY:
+                serialized = loads(message.signature)  # type: ignore[no-untyped-call]
+                Signature.from_dict(serialized, app=current_app).apply_async()
+            except TEMPORARY_ERRORS:
                 raise
             except Exception as error:
                 logger.exception("The task %s cannot be sent; it stays in the outbox.", message)

@@ -1,7 +1,8 @@
-"""django-celery-results for a cluster: results and chords outlast the loss of a leader or worker.
+"""A result backend whose results and chords survive the loss of a leader or a Celery worker.
 
-The base class counts a chord's tasks down.  If a task is run again after its worker has died, it counts twice,
-and if a count is lost, the chord's callback never comes.  Here the results themselves say whether all are done.
+django-celery-results counts the tasks of a chord down. A task that runs again after its worker has
+died counts twice, and if a count is lost, the callback is never sent. This backend instead reads
+from the stored results whether all tasks are done.
 """
 
 from __future__ import annotations
@@ -18,32 +19,36 @@ from django_celery_results.models import ChordCounter, TaskResult
 from raftdjango.exceptions import ReplicationError
 from raftdjango.transaction import atomic_retry
 
+__all__ = ["ResultBackend"]
+
 
 class ResultBackend(DatabaseBackend):  # type: ignore[misc]
-    """For `CELERY_RESULT_BACKEND`."""
+    """The backend to name in `CELERY_RESULT_BACKEND`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.always_retry = True
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
-        """Whether to store a result again: it may be stored twice."""
+        """Also retry after any `ReplicationError`, since storing a result twice is harmless."""
         return isinstance(exc, ReplicationError) or super().exception_safe_to_retry(exc)
 
     def on_chord_part_return(self, request: Any, state: Any, result: Any, **kwargs: Any) -> None:
-        """Send the callback if all tasks of the chord are done; this one's result is stored."""
+        """Send a chord's callback if all its tasks are done. This task's result is stored."""
         if not request.group or not self._all_done(request.group):
             return
 
         @atomic_retry(using=router.db_for_write(ChordCounter))
         def call_back() -> None:
-            # Others of the last tasks wait here, and find that the chord is over.
+            # If several tasks finish together, all but one wait here and then find no chord.
             chords = ChordCounter.objects.select_for_update()
             if (chord := chords.filter(group_id=request.group).first()) is None:
                 return
             callback = maybe_signature(request.chord, app=self.app)
             trigger_callback(self.app, callback, chord.group_result(app=self.app))
-            chord.delete()  # After the message: sent twice it has the same task id, lost it were lost.
+            # Delete only after sending: a callback that is sent twice keeps its task id, but a lost
+            # one would never run.
+            chord.delete()
 
         call_back()
 

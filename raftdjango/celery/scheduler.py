@@ -1,8 +1,9 @@
-"""`celery beat` on every machine, one of them active.
+"""A scheduler for `celery beat` that runs on every machine and is active on one.
 
-The active scheduler has a lock of `raftdjango.locks`.  It writes due tasks to the outbox, in one transaction
-with the last due times, which commits only if it still has the lock.  So each due time gets one message, also if
-the scheduler dies.  Then it sends the tasks in the outbox.
+The active scheduler holds a lock of `raftdjango.locks`. In one transaction it writes the due tasks
+to the outbox and stores their due times, and that transaction commits only if it still holds the
+lock. So each due time gets exactly one row in the outbox, even if the scheduler dies. Then the
+scheduler sends the tasks of the outbox to the broker.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from kombu.exceptions import OperationalError
 
 from raftdjango.celery.entries import DueEntry
 from raftdjango.celery.models import Message
-from raftdjango.celery.outbox import deliver, message_of
+from raftdjango.celery.outbox import build_message, deliver
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import LockLost
 from raftdjango.locks import HeldLock
@@ -36,48 +37,53 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
-LOCK = "celery beat"
+LOCK_NAME = "celery beat"
 LEASE_S = 6.0
-"""How long the others wait for an active scheduler that died."""
+"""How long the other schedulers wait for an active one that has died."""
 RENEW_S = 2.0
 TICK_S = 0.25
-"""Between two looks at the local database for tasks in the outbox, a change of the schedule, a free lock."""
-PAUSE_S = 2.0
-"""After an error of the cluster or the broker."""
+"""The interval at which the local database is polled for the outbox, the schedule and the lock."""
+ERROR_PAUSE_S = 2.0
+"""The pause after a database error or the loss of the lock."""
 CATCH_UP = timedelta(minutes=10)
 BATCH = 200
 
 
 class Scheduler(DatabaseScheduler):  # type: ignore[misc]
-    """Sends each due time of django-celery-beat's periodic tasks once, whichever machines live."""
+    """Sends each due time of django-celery-beat's tasks once, whichever machines are up."""
 
     Entry = DueEntry
     _last_timestamp: datetime | None = None
     catch_up = CATCH_UP
-    """Due times that no scheduler could send are sent late if they are younger; of older ones only the latest."""
+    """Missed due times are sent late if they are younger than this. A task's latest one always is.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._using = _database()
+        self._using = _scheduler_alias()
         self._lock: HeldLock | None = None
         self._renewed_at = 0.0
-        self._broker_is_away = False
+        self._broker_is_down = False
         self._is_ticking = self._was_interrupted = False
         super().__init__(*args, **kwargs)
         if self.app.connection_for_write().transport.driver_type == "amqp":
-            # Else a task leaves the outbox before RabbitMQ has it on disk.  In place, since a setting with
-            # Django's prefix would hide an assignment.
+            # Without confirmation a task would leave the outbox before RabbitMQ has it on disk. The
+            # options are changed in place, because a `CELERY_` setting would hide an assignment.
             self.app.conf.broker_transport_options.setdefault("confirm_publish", True)
 
     # -- what celery beat calls ----------------------------------------------------------------
 
     def setup_schedule(self) -> None:
-        """Nothing yet: the active scheduler alone writes the entries of `beat_schedule`."""
+        """Do nothing: a scheduler writes the entries of `beat_schedule` only when it becomes
+        active.
+        """
 
     def sync(self) -> None:
-        """Nothing: last due times are written with the tasks."""
+        """Do nothing: due times are stored in the same transaction as their tasks."""
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
-        """Send what is due, if this scheduler is the active one; seconds until the next look."""
+        """Send the due tasks if this scheduler is active, and return the seconds until the next
+        tick.
+        """
         try:
             self._is_ticking = True
             return self._tick()
@@ -85,7 +91,9 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             self._is_ticking = False
             if self._was_interrupted:
                 self.close()
-                raise SystemExit  # As beat's handler did; a callback of SQLite may have swallowed that.
+                # Beat's signal handler raised this too, but a callback of SQLite may have swallowed
+                # it.
+                raise SystemExit
 
     def _tick(self) -> float:
         try:
@@ -96,18 +104,20 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         except LockLost:
             self._lock = None
             logger.warning(
-                "This scheduler was cut off for too long, and another one may be active. This one waits."
+                "This scheduler was cut off for too long, and another one may be active. This "
+                "one waits."
             )
         except Error as error:
             logger.warning(
                 "This scheduler cannot send tasks at the moment, and tries again: %s", error
             )
             close_old_connections()
-        return PAUSE_S
+        return ERROR_PAUSE_S
 
     def close(self) -> None:
-        """Have another scheduler go on at once."""
-        # Beat calls this from its signal handler, perhaps in the middle of a write: `tick` calls it again.
+        """Release the lock, so that another scheduler takes over at once."""
+        # Beat calls this from its signal handler, perhaps in the middle of a write. In that case
+        # `tick` calls it again when the write is over.
         self._was_interrupted = self._is_ticking
         if self._was_interrupted:
             return
@@ -117,33 +127,40 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
                 lock.leave()
             except Error as error:
                 logger.warning(
-                    "This scheduler could not tell the others that it ends. One of them goes on in %g seconds: %s",
+                    "This scheduler could not tell the others that it ends. One of them goes on "
+                    "in %g seconds: %s",
                     LEASE_S,
                     error,
                 )
         super().close()
 
     def schedule_changed(self) -> bool:
-        """Whether a user has edited it.  Which time is later does not tell: it may be another machine's."""
+        """Return whether the schedule was edited since the last call.
+
+        Any other timestamp counts, not only a later one: it may come from another machine's clock.
+        """
         before, self._last_timestamp = self._last_timestamp, self.Changes.last_change()
         return bool(before != self._last_timestamp)
 
     def enabled_models_qs(self) -> Any:
-        """All of them: the base class leaves out crontabs of other hours, and looks again later."""
+        """Return all enabled tasks. The base class leaves out crontabs of other hours and reloads
+        later.
+        """
         return self.Model.objects.enabled()
 
     def now(self) -> datetime:
-        """The time that schedules go by."""
+        """Return the time with which due times are compared."""
         return timezone.now()
 
-    # -- one of them is active -----------------------------------------------------------------
+    # -- the lock ------------------------------------------------------------------------------
 
     def _is_active(self) -> bool:
+        """Renew the lock or try to take it, and return whether this scheduler holds it."""
         if self._lock is not None:
             if time.monotonic() - self._renewed_at >= RENEW_S:
                 self._renew(self._lock)
             return True
-        lock = HeldLock(LOCK, using=self._using, lease_s=LEASE_S)
+        lock = HeldLock(LOCK_NAME, using=self._using, lease_s=LEASE_S)
         if lock.is_taken():
             return False
         began = time.monotonic()
@@ -155,7 +172,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             self._schedule = self.all_as_schedule()
             self._lock, self._renewed_at = lock, began
         finally:
-            if self._lock is None:  # Also if this process is stopped meanwhile.
+            if self._lock is None:  # This includes a signal that stops the process meanwhile.
                 lock.leave()
         logger.info("This scheduler is the active one, with the fencing token %d.", lock.token)
         return True
@@ -165,10 +182,10 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         lock.renew()
         self._renewed_at = began
 
-    # -- what is due ---------------------------------------------------------------------------
+    # -- due tasks -----------------------------------------------------------------------------
 
     def _write_due(self) -> bool:
-        """Write messages for all that is due; whether there is more."""
+        """Write one batch of due tasks to the outbox, and return whether more are due."""
         now = self.now()
         due = [
             (entry, moment)
@@ -177,12 +194,16 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             for moment in entry.due_times(now, self.catch_up)
         ]
         due.sort(key=lambda each: each[1])
-        if due and not self._write(due[:BATCH]):
+        if due and not self._write_batch(due[:BATCH]):
             self._schedule = self.all_as_schedule()
         return len(due) > BATCH
 
-    def _write(self, due: Sequence[tuple[DueEntry, datetime]]) -> bool:
-        """Write them to the outbox; whether the schedule was still the same."""
+    def _write_batch(self, due: Sequence[tuple[DueEntry, datetime]]) -> bool:
+        """Write tasks to the outbox and store their due times, in one transaction.
+
+        Skip tasks that were edited since the schedule was loaded, and return whether there were
+        none.
+        """
         assert self._lock is not None
         sent = []
         with transaction.atomic(using=self._using):
@@ -194,7 +215,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
                     and task.enabled
                     and task.date_changed == entry.model.date_changed
                 ):
-                    # Empty where the task is switched off, as django-celery-beat has it.
+                    # django-celery-beat also clears `last_run_at` when it disables a task.
                     task.last_run_at = None if task.one_off else moment
                     task.total_run_count += 1
                     task.enabled = not task.one_off
@@ -231,12 +252,14 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         if entry.model.expire_seconds is not None:
             options["expires"] = due + timedelta(seconds=entry.model.expire_seconds)
         call = self.app.signature(entry.task, args=entry.args, kwargs=entry.kwargs, **options)
-        return message_of(call)[0]
+        return build_message(call)[0]
 
     # -- the outbox ----------------------------------------------------------------------------
 
     def _deliver(self) -> int:
-        """Send from the outbox; how many.  Only while the lease lasts."""
+        """Send tasks of the outbox, but not beyond the end of the lease, and return how many were
+        sent.
+        """
         assert self._lock is not None
         if not Message.objects.filter(error="").exists():
             return 0
@@ -245,31 +268,33 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         try:
             sent = deliver(self._using, until=self._renewed_at + LEASE_S)
         except (OperationalError, OSError) as error:
-            if not self._broker_is_away:
+            if not self._broker_is_down:
                 logger.warning(
-                    "Celery's broker cannot be reached. Tasks wait in the outbox, and are sent once it is back: %s",
+                    "Celery's broker cannot be reached. Tasks wait in the outbox, and are sent "
+                    "once it is back: %s",
                     error,
                 )
-            self._broker_is_away = True
+            self._broker_is_down = True
             return 0
-        if self._broker_is_away:
+        if self._broker_is_down:
             logger.warning("Celery's broker is back.")
-        self._broker_is_away = False
+        self._broker_is_down = False
         return sent
 
 
-def _database() -> str:
-    """The replicated database that has the schedule, the outbox and the lock."""
+def _scheduler_alias() -> str:
+    """Return the replicated database that has the schedule, the outbox and the lock, or refuse."""
     if not settings.USE_TZ:
         raise ImproperlyConfigured(
-            "raftdjango.celery.Scheduler needs USE_TZ = True: without it a due time means another moment "
-            "on a machine of another time zone, and two moments when summer time ends."
+            "raftdjango.celery.Scheduler needs USE_TZ = True: without it a due time means "
+            "another moment on a machine of another time zone, and two moments when summer time "
+            "ends."
         )
     aliases = {router.db_for_write(model) for model in (PeriodicTask, Message, LockPlace)}
     if len(aliases) > 1 or not aliases <= set(replicated_aliases()):
         raise ImproperlyConfigured(
-            "raftdjango.celery.Scheduler needs the tables of django_celery_beat, raftdjango.celery and "
-            f"raftdjango in one replicated database; they are in {', '.join(sorted(aliases))}. Change "
-            "DATABASE_ROUTERS."
+            "raftdjango.celery.Scheduler needs the tables of django_celery_beat, "
+            "raftdjango.celery and raftdjango in one replicated database; they are in "
+            f"{', '.join(sorted(aliases))}. Change DATABASE_ROUTERS."
         )
     return aliases.pop()

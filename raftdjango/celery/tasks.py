@@ -1,8 +1,7 @@
-"""Maintenance that a cluster does by itself: tasks for the schedule that `maintenance()` gives."""
+"""The maintenance tasks that `maintenance()` schedules."""
 
 from __future__ import annotations
 
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +10,11 @@ from django.core.management import call_command
 from django.utils import timezone
 
 from raftdjango.conf import database_path, group_of, replicated_aliases
-from raftdjango.ops.backup import back_up as write_backup
-from raftdjango.ops.restore import incoming
-from raftdjango.ops.verify import verify as compare
+from raftdjango.ops import backup
+from raftdjango.ops.restore import begin_restore
+from raftdjango.ops.verify import compare_members
 
-logger = logging.getLogger("raftdjango.celery")
+__all__ = ["back_up", "clear_sessions", "verify"]
 
 TIMEOUT_S = 30.0
 
@@ -26,16 +25,18 @@ class DatabasesDiffer(Exception):
 
 @shared_task
 def back_up(folder: str, keep: int = 14) -> list[str]:
-    """Back up each replicated database, see that the cluster would take the file, and delete old backups."""
+    """Back up each replicated database, check that the file can be restored, and delete old
+    backups.
+    """
     written = []
     for alias in replicated_aliases():
         name = group_of(alias)
         target = Path(folder) / f"{name}-{timezone.now():%Y%m%dT%H%M%S%f}.sqlite3"
-        write_backup(database_path(alias), target, _silently)
-        with incoming(alias, timeout_s=TIMEOUT_S) as restored:
-            restored.prepare(target, _silently)
+        backup.back_up(database_path(alias), target, _ignore_progress)
+        with begin_restore(alias, timeout_s=TIMEOUT_S) as rehearsal:
+            rehearsal.prepare(target, _ignore_progress)
         written.append(str(target))
-        # Only now: as long as no new backup can be restored, the old ones stay.
+        # Old backups are deleted only after a new one is known to be restorable.
         for old in sorted(Path(folder).glob(f"{name}-[0-9]*T[0-9]*.sqlite3"))[:-keep]:
             old.unlink()
     return written
@@ -43,19 +44,22 @@ def back_up(folder: str, keep: int = 14) -> list[str]:
 
 @shared_task
 def verify() -> dict[str, int]:
-    """Compare the databases of all members; at which log index.  Fails if they are not known to be equal."""
-    found: dict[str, int] = {}
-    wrong = []
+    """Compare the members' databases, and return the log index of the comparison by alias.
+
+    Raise `DatabasesDiffer` unless all are known to be equal.
+    """
+    indexes: dict[str, int] = {}
+    problems = []
     for alias in replicated_aliases():
-        found[alias], verdicts = compare(alias, timeout_s=TIMEOUT_S)
-        for node, odd, trouble in verdicts:
-            if odd:
-                wrong.append(f"{node} differs in {', '.join(odd)}")
-            elif trouble:
-                wrong.append(f"{node} could not be compared: {trouble}")
-    if wrong:
-        raise DatabasesDiffer(f"{'; '.join(wrong)}. See: manage.py raftctl verify")
-    return found
+        indexes[alias], comparisons = compare_members(alias, timeout_s=TIMEOUT_S)
+        for node, differing_tables, error in comparisons:
+            if differing_tables:
+                problems.append(f"{node} differs in {', '.join(differing_tables)}")
+            elif error:
+                problems.append(f"{node} could not be compared: {error}")
+    if problems:
+        raise DatabasesDiffer(f"{'; '.join(problems)}. See: manage.py raftctl verify")
+    return indexes
 
 
 @shared_task
@@ -64,5 +68,5 @@ def clear_sessions() -> None:
     call_command("clearsessions")
 
 
-def _silently(*_: Any) -> None:
-    """A task shows no progress."""
+def _ignore_progress(*_: Any) -> None:
+    pass

@@ -1,9 +1,10 @@
-"""System checks: every mistake in the settings at once, each with its remedy.
+"""Django's system checks for raftdjango. Importing this package registers them.
 
-Importing this package registers them.  `conf.get_settings()` raises at the first mistake; here
-nothing may raise, so the setting is read key by key, and what is wrong with one does not hide the
-next.  Each id has a row in docs/ref/checks.md.  Numbers are never used again: E001-E019
-settings, E021-E039 databases, E041-E059 security, E061-E079 requests, and the same for warnings.
+The checks report all mistakes at once, each with a hint, and never raise. So they read the setting
+through `LenientSettings`, not through `conf.get_settings()`, which raises at the first mistake.
+
+Each id has a row in docs/ref/checks.md and is never reused. E001-E019 are for settings, E021-E039
+for databases, E041-E059 for security and E061-E079 for requests; warnings have the same ranges.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks of the replicated databases, and of the models in them."""
+"""Checks the files of the replicated databases, and the models in them."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from django.core.checks import CheckMessage, Error, Tags, register
 from django.db import router
 
 from raftdjango import conf
-from raftdjango.checks.reading import database_file, error, warning
+from raftdjango.checks.lenient_settings import database_file
+from raftdjango.checks.messages import error, warning
 from raftdjango.client.local_database import not_adopted
-from raftdjango.file_permissions import closed
-from raftdjango.models import TABLE_PREFIX
+from raftdjango.file_permissions import first_inaccessible
+from raftdjango.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from django.apps import AppConfig
 
-NEEDED_BY = "A raftnode and its workers need it, not the checks."
+ONLY_AT_RUN_TIME = "A raftnode and its workers need it, not the checks."
 
 
 @register(Tags.models)
 def check_databases(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """E021-E025, W021, W022: the replicated databases and the models in them."""
+    """Check the names of the database files, and the models (E021-E025, W021, W022)."""
     return [*_check_files(), *_check_models()]
 
 
@@ -44,7 +45,8 @@ def _check_files() -> Iterator[CheckMessage]:
         elif name == ":memory:" or name.startswith("file:"):
             yield error(
                 "E022",
-                f"{where} is {name!r}: a replicated database is a file that several processes open.",
+                f"{where} is {name!r}: a replicated database is a file that several processes "
+                "open.",
                 remedy,
             )
         elif (path := str(Path(name).absolute())) in seen:
@@ -52,26 +54,29 @@ def _check_files() -> Iterator[CheckMessage]:
             yield error("E023", message, "Give each replicated database a file of its own.")
         else:
             seen[path] = alias
-            # No more than warnings: the file may well be on the other machines only.
+            # These are only warnings, because the checks may run on a machine that is no node.
             missing = conf.missing_folder(alias, Path(path))
-            if missing and closed(Path(path)):
-                yield warning("W022", missing, NEEDED_BY)
+            if missing and first_inaccessible(Path(path)):
+                yield warning("W022", missing, ONLY_AT_RUN_TIME)
             elif missing:
-                yield warning("W021", missing, NEEDED_BY)
+                yield warning("W021", missing, ONLY_AT_RUN_TIME)
 
 
 @register("raftdjango")
 def check_contents(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """W023: a database that was filled before there was a cluster.  Apart, since a raftnode says so itself."""
+    """Warn of a database file that has tables but belongs to no cluster (W023).
+
+    This check has a tag that `raftnode` does not run, because that command reports the same itself.
+    """
     found = []
     for alias in conf.replicated_aliases():
         name = database_file(alias)
         if name and name != ":memory:" and not name.startswith("file:"):
-            with suppress(sqlite3.Error):  # A raftnode that is started says so.
-                if told := not_adopted(Path(name).absolute()):
-                    what, _, remedy = told.partition("; nothing was changed in it. ")
+            with suppress(sqlite3.Error):  # The raftnode reports an unreadable file at its start.
+                if message := not_adopted(Path(name).absolute()):
+                    what, _, remedy = message.partition("; nothing was changed in it. ")
                     found.append(warning("W023", f"{what}.", remedy))
     return found
 
@@ -84,10 +89,10 @@ def _check_models() -> Iterator[CheckMessage]:
         if model._meta.app_label == "raftdjango" or model._meta.proxy:
             continue
         home = router.db_for_write(model)
-        if home in replicated and model._meta.db_table.lower().startswith(TABLE_PREFIX):
+        if home in replicated and model._meta.db_table.lower().startswith(PREFIX):
             yield Error(
                 f"{model._meta.label} has the table {model._meta.db_table!r}; names that begin "
-                f"with {TABLE_PREFIX!r} are the product's own.",
+                f"with {PREFIX!r} are the product's own.",
                 hint="Set another Meta.db_table.",
                 obj=model,
                 id="raftdjango.E025",

@@ -1,4 +1,4 @@
-"""Checks of groups, and of the folders and sockets that they come to."""
+"""Checks `DATA_DIR`, and the names of the groups, which become folders in it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,12 @@ from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango import conf
-from raftdjango.checks.reading import NAME_PATTERN, NAME_RULE, Reading, error
+from raftdjango.checks.lenient_settings import LenientSettings
+from raftdjango.checks.messages import error
+from raftdjango.checks.validators import (
+    NAME_PATTERN,
+    NAME_RULE,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -19,20 +24,19 @@ if TYPE_CHECKING:
 
 SOCKET_PATH_BYTES_MAX = 107 if sys.platform.startswith("linux") else 103
 OPTION_KEYS = {"group"}
-"""What `OPTIONS["raft"]` may hold."""
+"""The keys that `OPTIONS["raft"]` may have."""
 
 
 @register(Tags.compatibility)
 def check_folders(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """E012-E015, E017: groups and where their files go."""
-    reading = Reading()
-    return [*_check_groups(reading), *_check_data_dir(reading)]
+    """Check `OPTIONS["raft"]`, the groups' names and `DATA_DIR` (E012-E015, E017)."""
+    return [*_check_groups(), *_check_data_dir(LenientSettings())]
 
 
 def _options(alias: str) -> tuple[dict[str, Any], bool]:
-    """`OPTIONS["raft"]` and whether it is a dictionary."""
+    """Return `OPTIONS["raft"]` and True, or `({}, False)` if it is not a dictionary."""
     options: Any = django_settings.DATABASES[alias].get("OPTIONS") or {}
     raft = options.get("raft") or {} if isinstance(options, dict) else options
     return (raft, True) if isinstance(raft, dict) else ({}, False)
@@ -44,7 +48,7 @@ def _groups() -> dict[str, str]:
     }
 
 
-def _check_groups(reading: Reading) -> Iterator[CheckMessage]:
+def _check_groups() -> Iterator[CheckMessage]:
     seen: dict[str, str] = {}
     for alias, group in _groups().items():
         raft, is_dictionary = _options(alias)
@@ -75,8 +79,8 @@ def _check_groups(reading: Reading) -> Iterator[CheckMessage]:
             seen[folded] = alias
 
 
-def _check_data_dir(reading: Reading) -> Iterator[CheckMessage]:
-    data_dir = reading.data_dir()
+def _check_data_dir(settings: LenientSettings) -> Iterator[CheckMessage]:
+    data_dir = settings.data_dir()
     if data_dir is None:
         return
     if data_dir.exists() and not data_dir.is_dir():

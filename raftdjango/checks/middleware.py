@@ -1,4 +1,4 @@
-"""Checks of the order of `MIDDLEWARE`."""
+"""Checks the order of `MIDDLEWARE`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
 from django.utils.module_loading import import_string
 
-from raftdjango.checks.reading import warning
+from raftdjango.checks.messages import warning
 from raftdjango.middleware import ReadYourWritesMiddleware, RetryMiddleware
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from django.apps import AppConfig
 
-ASKING = frozenset(
+MAY_USE_DATABASE = frozenset(
     {
         "django.contrib.auth.middleware.AuthenticationMiddleware",
         "django.contrib.auth.middleware.LoginRequiredMiddleware",
@@ -30,8 +30,9 @@ ASKING = frozenset(
         "django.middleware.cache.UpdateCacheMiddleware",
     }
 )
-"""Of Django's own: those that may read or write the database, sessions and caches included.  Others
-are not known."""
+"""Django's own middleware that may use the database, also for sessions and caches. The check knows
+nothing about other middleware.
+"""
 CSRF = "django.middleware.csrf.CsrfViewMiddleware"
 
 
@@ -39,50 +40,55 @@ CSRF = "django.middleware.csrf.CsrfViewMiddleware"
 def check_middleware(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """W061, W062: the order of `MIDDLEWARE`."""
+    """Warn unless `RetryMiddleware` is last (W061) and `ReadYourWritesMiddleware` early enough
+    (W062).
+    """
     names = list(django_settings.MIDDLEWARE or ())
     return [*_retry_is_last(names), *_read_your_writes_is_first(names)]
 
 
 def _retry_is_last(names: list[str]) -> list[CheckMessage]:
-    place = _place(names, RetryMiddleware)
-    if place is None or not (behind := names[place + 1 :]):
+    position = _position(names, RetryMiddleware)
+    if position is None or not (after := names[position + 1 :]):
         return []
     return [
         warning(
             "W061",
-            f"{names[place]} is not the last of MIDDLEWARE. It runs {', '.join(behind)} again with each view, "
-            "and one of these may answer a conflict before the view can run again.",
+            f"{names[position]} is not the last of MIDDLEWARE. It runs {', '.join(after)} again "
+            "with each view, and one of these may answer a conflict before the view can run "
+            "again.",
             "Move it to the end of MIDDLEWARE.",
         )
     ]
 
 
 def _read_your_writes_is_first(names: list[str]) -> list[CheckMessage]:
-    place = _place(names, ReadYourWritesMiddleware)
-    if place is None:
+    position = _position(names, ReadYourWritesMiddleware)
+    if position is None:
         return []
-    asking = ASKING | {CSRF} if django_settings.CSRF_USE_SESSIONS else ASKING
-    before = [name for name in names[:place] if name in asking]
+    may_use_database = (
+        MAY_USE_DATABASE | {CSRF} if django_settings.CSRF_USE_SESSIONS else MAY_USE_DATABASE
+    )
+    before = [name for name in names[:position] if name in may_use_database]
     if not before:
         return []
     return [
         warning(
             "W062",
-            f"{names[place]} stands behind {', '.join(before)}, which may read older data than the user has "
-            "written, and whose own writes the user's next request may not see.",
+            f"{names[position]} stands behind {', '.join(before)}, which may read older data than "
+            "the user has written, and whose own writes the user's next request may not see.",
             "Move it to the beginning of MIDDLEWARE.",
         )
     ]
 
 
-def _place(names: list[str], kind: type) -> int | None:
-    """Where the middleware stands, or one derived from it."""
-    for place, name in enumerate(names):
+def _position(names: list[str], kind: type) -> int | None:
+    """Return the position of a middleware class or of a subclass in `names`, or None."""
+    for position, name in enumerate(names):
         try:
             found = import_string(name)
-        except Exception:  # noqa: S112 - Django says so when it loads it.
+        except Exception:  # noqa: S112 - Django reports it when it loads the middleware.
             continue
         if isinstance(found, type) and issubclass(found, kind):
-            return place
+            return position
     return None

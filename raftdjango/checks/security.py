@@ -1,4 +1,4 @@
-"""Checks of secrets, addresses and settings for production."""
+"""Checks the secret, and the settings that matter in production."""
 
 from __future__ import annotations
 
@@ -7,7 +7,11 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
 
-from raftdjango.checks.reading import Reading, error, is_loopback, warning
+from raftdjango.checks.lenient_settings import LenientSettings
+from raftdjango.checks.messages import error, warning
+from raftdjango.checks.validators import (
+    is_loopback,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -22,31 +26,31 @@ HOW_TO_MAKE_ONE = "python -c 'import secrets; print(secrets.token_urlsafe(32))'"
 def check_secret(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """E041, W046: peers that any machine on the network could pretend to be."""
-    reading = Reading()
-    return [*_check_missing(reading), *_check_short(reading)]
+    """Report a missing or short secret, which lets other machines pose as nodes (E041, W046)."""
+    settings = LenientSettings()
+    return [*_check_missing(settings), *_check_short(settings)]
 
 
-def _check_missing(reading: Reading) -> Iterator[CheckMessage]:
-    if reading.secret or ("SECRET" in reading.raw and "SECRET" not in reading.good):
+def _check_missing(settings: LenientSettings) -> Iterator[CheckMessage]:
+    if settings.secret or ("SECRET" in settings.raw and "SECRET" not in settings.valid):
         return
-    open_to_others = [where for where, url in reading.addresses() if not is_loopback(url)]
+    open_to_others = [where for where, url in settings.addresses() if not is_loopback(url)]
     if open_to_others:
         yield error(
             "E041",
             f"RAFTDJANGO['SECRET'] is missing, and {', '.join(open_to_others)} can be reached "
             "from other machines: any of them could pretend to be a node.",
-            "Set SECRET to the same long random text on every node, from the environment or a file. If your settings "
-            "take it from there already, this process lacks the service's environment (EnvironmentFile of its unit). "
-            f"To make one: {HOW_TO_MAKE_ONE}",
+            "Set SECRET to the same long random text on every node, from the environment or a "
+            "file. If your settings take it from there already, this process lacks the service's "
+            f"environment (EnvironmentFile of its unit). To make one: {HOW_TO_MAKE_ONE}",
         )
 
 
-def _check_short(reading: Reading) -> Iterator[CheckMessage]:
+def _check_short(settings: LenientSettings) -> Iterator[CheckMessage]:
     secrets = {
-        "SECRET": [reading.secret] if reading.secret else [],
-        # Nodes accept these, too.
-        "SECRET_FALLBACKS": reading.good.get("SECRET_FALLBACKS", []),
+        "SECRET": [settings.secret] if settings.secret else [],
+        # Nodes also accept messages that are signed with a fallback.
+        "SECRET_FALLBACKS": settings.valid.get("SECRET_FALLBACKS", []),
     }
     for key, values in secrets.items():
         if any(len(value.encode()) < SECRET_BYTES_MIN for value in values):
@@ -62,22 +66,25 @@ def _check_short(reading: Reading) -> Iterator[CheckMessage]:
 def check_deployment(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """W041-W045: settings that are right for development and wrong in production."""
-    reading = Reading()
+    """Warn of settings that are right for development and wrong in production (W041-W045)."""
+    settings = LenientSettings()
     found = []
-    plain = [
-        w for w, url in reading.addresses() if url.startswith("http:") and not is_loopback(url)
+    unencrypted = [
+        where
+        for where, url in settings.addresses()
+        if url.startswith("http:") and not is_loopback(url)
     ]
-    if plain:
+    if unencrypted:
         found.append(
             warning(
                 "W041",
-                f"Nodes talk over plain HTTP: {', '.join(plain)}. Messages are signed, not secret.",
+                f"Nodes talk over plain HTTP: {', '.join(unencrypted)}. Messages are signed, not "
+                "secret.",
                 "Keep the nodes' addresses on a private network, or put TLS before them.",
             )
         )
-    if len(reading.nodes) % 2 == 0:
-        count = len(reading.nodes)
+    if len(settings.nodes) % 2 == 0:
+        count = len(settings.nodes)
         found.append(
             warning(
                 "W042",
@@ -94,7 +101,7 @@ def check_deployment(
                 "Set DEBUG = False on every node.",
             )
         )
-    if reading.secret and reading.secret == django_settings.SECRET_KEY:
+    if settings.secret and settings.secret == django_settings.SECRET_KEY:
         found.append(
             warning(
                 "W044",
@@ -102,7 +109,7 @@ def check_deployment(
                 f"Set it to long random text of its own: {HOW_TO_MAKE_ONE}",
             )
         )
-    if len(reading.nodes) == 1:
+    if len(settings.nodes) == 1:
         found.append(
             warning(
                 "W045",

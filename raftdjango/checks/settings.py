@@ -1,4 +1,4 @@
-"""Checks of the dictionary `RAFTDJANGO` itself."""
+"""Checks the keys and values of the setting `RAFTDJANGO`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,15 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango import conf
-from raftdjango.checks.reading import (
+from raftdjango.checks.lenient_settings import LenientSettings
+from raftdjango.checks.messages import error, warning
+from raftdjango.checks.validators import (
     NAME_PATTERN,
     NAME_RULE,
-    VALUES,
-    Reading,
-    error,
+    VALIDATORS,
     is_loopback,
     listen_problem,
     url_problem,
-    warning,
 )
 
 if TYPE_CHECKING:
@@ -31,52 +30,54 @@ if TYPE_CHECKING:
 def check_settings(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """E001-E011, E016, W001-W004: the dictionary itself."""
-    reading = Reading()
-    if not reading.is_dictionary:
+    """Check the keys, the nodes, the timers and `INSTALLED_APPS` (E001-E008, E016, W001-W004)."""
+    settings = LenientSettings()
+    if not settings.is_dictionary:
         message = "RAFTDJANGO must be a dictionary."
         return [error("E001", message, 'Write it as RAFTDJANGO = {"NODE_ID": "n1", ...}.')]
     return [
-        *_check_keys(reading),
-        *_check_nodes(reading),
-        *_check_timers(reading),
+        *_check_keys(settings),
+        *_check_nodes(settings),
+        *_check_timers(settings),
         *_check_installed(),
     ]
 
 
-def _check_keys(reading: Reading) -> Iterator[CheckMessage]:
-    for key, value in reading.raw.items():
-        if key not in VALUES:
-            close = difflib.get_close_matches(str(key).upper(), VALUES, n=1)
-            remedy = f"Did you mean {close[0]}?" if close else f"Known keys: {', '.join(VALUES)}."
+def _check_keys(settings: LenientSettings) -> Iterator[CheckMessage]:
+    for key, value in settings.raw.items():
+        if key not in VALIDATORS:
+            close = difflib.get_close_matches(str(key).upper(), VALIDATORS, n=1)
+            remedy = (
+                f"Did you mean {close[0]}?" if close else f"Known keys: {', '.join(VALIDATORS)}."
+            )
             yield error("E002", f"RAFTDJANGO has an unknown key: {key!r}.", remedy)
-        elif key not in reading.good:
+        elif key not in settings.valid:
             # A secret's value is never shown.
             shown = type(value).__name__ if "SECRET" in key else repr(value)
             yield error(
                 "E003",
                 f"RAFTDJANGO[{key!r}] cannot be {shown}.",
-                f"It must be {VALUES[key][1]}.",
+                f"It must be {VALIDATORS[key][1]}.",
             )
-    if reading.listen and (problem := listen_problem(reading.listen)):
+    if settings.listen and (problem := listen_problem(settings.listen)):
         yield error(
             "E007",
-            f"RAFTDJANGO['LISTEN'] is {reading.listen!r}: {problem}.",
+            f"RAFTDJANGO['LISTEN'] is {settings.listen!r}: {problem}.",
             'Write it as "host:port", such as "0.0.0.0:7001" or "[::]:7001".',
         )
 
 
-def _check_nodes(reading: Reading) -> Iterator[CheckMessage]:
-    if reading.node_id not in reading.nodes:
-        names = ", ".join(sorted(map(str, reading.nodes)))
+def _check_nodes(settings: LenientSettings) -> Iterator[CheckMessage]:
+    if settings.node_id not in settings.nodes:
+        names = ", ".join(sorted(map(str, settings.nodes)))
         yield error(
             "E004",
-            f"RAFTDJANGO['NODE_ID'] is {reading.node_id!r}, which is not among NODES: {names}.",
+            f"RAFTDJANGO['NODE_ID'] is {settings.node_id!r}, which is not among NODES: {names}.",
             f"Set NODE_ID, or the environment variable {conf.NODE_ID_VARIABLE}, to this machine's "
             "name in NODES, or add it there, the same on every machine.",
         )
     seen: dict[str, Any] = {}
-    for node_id, url in reading.nodes.items():
+    for node_id, url in settings.nodes.items():
         if not isinstance(node_id, str) or not NAME_PATTERN.fullmatch(node_id):
             message = f"RAFTDJANGO['NODES'] has a node id that cannot be used: {node_id!r}."
             yield error("E005", message, f"A node id is made of {NAME_RULE}.")
@@ -91,23 +92,23 @@ def _check_nodes(reading: Reading) -> Iterator[CheckMessage]:
             yield error("E006", message, "Give each node an address of its own.")
         else:
             seen[same] = node_id
-    yield from _check_reach(reading)
+    yield from _check_loopback_among_remote(settings)
 
 
-def _check_reach(reading: Reading) -> Iterator[CheckMessage]:
-    good = {f"{node_id}": url for node_id, url in reading.nodes.items() if not url_problem(url)}
-    here = [node_id for node_id, url in good.items() if is_loopback(url)]
-    if here and len(here) < len(good):
+def _check_loopback_among_remote(settings: LenientSettings) -> Iterator[CheckMessage]:
+    valid = {f"{node_id}": url for node_id, url in settings.nodes.items() if not url_problem(url)}
+    loopback = [node_id for node_id, url in valid.items() if is_loopback(url)]
+    if loopback and len(loopback) < len(valid):
         yield warning(
             "W004",
-            f"RAFTDJANGO['NODES'] has addresses of other machines, but for {', '.join(here)} "
-            f"{good[here[0]]}, which on every machine is that machine itself.",
+            f"RAFTDJANGO['NODES'] has addresses of other machines, but for {', '.join(loopback)} "
+            f"{valid[loopback[0]]}, which on every machine is that machine itself.",
             "Write the address by which the other machines call it, the same on every machine.",
         )
 
 
-def _check_timers(reading: Reading) -> Iterator[CheckMessage]:
-    election, heartbeat = reading.election_timeout_ms, reading.heartbeat_ms
+def _check_timers(settings: LenientSettings) -> Iterator[CheckMessage]:
+    election, heartbeat = settings.election_timeout_ms, settings.heartbeat_ms
     if heartbeat >= election:
         yield error(
             "E008",
@@ -122,10 +123,10 @@ def _check_timers(reading: Reading) -> Iterator[CheckMessage]:
             f"HEARTBEAT_MS ({heartbeat}): one or two lost messages depose a leader.",
             "Make ELECTION_TIMEOUT_MS five to ten times HEARTBEAT_MS.",
         )
-    if reading.commit_timeout_s * 1000 < 3 * election:
+    if settings.commit_timeout_s * 1000 < 3 * election:
         yield warning(
             "W002",
-            f"RAFTDJANGO['COMMIT_TIMEOUT_S'] ({reading.commit_timeout_s:g}) is less than three "
+            f"RAFTDJANGO['COMMIT_TIMEOUT_S'] ({settings.commit_timeout_s:g}) is less than three "
             f"times ELECTION_TIMEOUT_MS ({election}): writes fail whenever a leader is lost.",
             "Give writes the time of an election: raise COMMIT_TIMEOUT_S.",
         )

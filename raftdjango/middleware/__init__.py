@@ -1,6 +1,6 @@
-"""Middleware for sites on several machines; add what you need to `MIDDLEWARE`."""
+"""Middleware for sites that run on several machines, and its decorators for views."""
 
-from raftdjango.middleware.marks import never_retry, retry_on_conflict
+from raftdjango.middleware.decorators import never_retry, retry_on_conflict
 from raftdjango.middleware.read_your_writes import ReadYourWritesMiddleware
 from raftdjango.middleware.retry import RetryMiddleware
 

@@ -1,9 +1,9 @@
-"""Users see their own writes on whatever machine their next request comes to.
+"""Lets users see their own writes, whichever machine gets their next request.
 
-A response to a request that wrote carries the log index of its last write: signed, in a cookie for
-browsers, in a header for others.  A request that brings it back waits until this machine's database has
-applied that entry, which it nearly always has.  An index of another cluster, or without a valid signature,
-is ignored.
+The response to a request that wrote carries the log index of its last write as a signed token: in a
+cookie for browsers, and in a header for other clients. A request that brings the token back waits
+until this machine's database has applied that entry, which it nearly always has already. A token of
+another cluster, or without a valid signature, is ignored.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
 
-    Places = dict[tuple[str, str], int]
-    """By cluster id and group: a log index."""
+    Positions = dict[tuple[str, str], int]
+    """Log indexes by their source, which is a pair of cluster id and group."""
 
 SALT = "raftdjango.middleware.ReadYourWritesMiddleware"
 TOKEN_LENGTH_MAX = 4096
@@ -37,9 +37,10 @@ STATE_SQL = "SELECT cluster_id, applied_index FROM main.raftdjango_state"
 
 
 class ReadYourWritesMiddleware:
-    """Put it first in `MIDDLEWARE`, so that all reads come after it.
+    """Makes a request wait until this machine shows the client's earlier writes.
 
-    Derive from it to choose otherwise.
+    Put it first in `MIDDLEWARE`, so that all reads come after it. Subclass it to change its
+    attributes.
     """
 
     sync_capable = True
@@ -47,15 +48,17 @@ class ReadYourWritesMiddleware:
 
     header: ClassVar[str] = "Raft-Position"
     cookie_name: ClassVar[str | None] = "raft_position"
-    """None: the header alone."""
+    """With None, the token travels only in the header."""
     max_age_s: ClassVar[int] = 600
-    """Life of the cookie, by the browser's clock.  The server checks no age: machines' clocks may differ, and an old
-    index costs no wait."""
+    """The lifetime of the cookie, by the browser's clock. The server does not check a token's age:
+    the clocks of machines may differ, and an old index costs no wait.
+    """
     wait_s_max: ClassVar[float] = 3.0
-    """After this time the answer is 503."""
+    """How long a request waits for this machine to catch up before it gets a 503 response."""
     always: ClassVar[bool] = False
-    """Also send the index that a request has read, not only written.  Then no user sees an older state on
-    another machine, at the cost of a query and a cookie with each response."""
+    """Whether requests that only read get a token too. Then no user ever sees an older state on
+    another machine, at the cost of a query and a cookie for each response.
+    """
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self.get_response = get_response
@@ -64,74 +67,77 @@ class ReadYourWritesMiddleware:
             markcoroutinefunction(self)
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Wait for the index in the request, answer, and add the index of what the view wrote."""
+        """Wait for the indexes in the request's token, get the response, and add a new token."""
         if self._async:
-            return self._answer_async(request)
-        seen: Places = {}
-        if asked := self._asked(request):
+            return self._call_async(request)
+        seen: Positions = {}
+        if requested := self._requested_positions(request):
             try:
-                seen = self._catch_up(asked)
+                seen = self._catch_up(requested)
             except ReplicationError as error:
                 return self.unavailable(error)
         with recording() as written:
             response = self.get_response(request)
         if written or self.always:
-            self._tell(request, response, seen, written)
+            self._add_token(request, response, seen, written)
         return response
 
-    async def _answer_async(self, request: HttpRequest) -> HttpResponseBase:
-        seen: Places = {}
-        if asked := self._asked(request):
+    async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
+        seen: Positions = {}
+        if requested := self._requested_positions(request):
             try:
-                seen = await sync_to_async(self._catch_up)(asked)
+                seen = await sync_to_async(self._catch_up)(requested)
             except ReplicationError as error:
                 return self.unavailable(error)
         with recording() as written:
             response: HttpResponseBase = await self.get_response(request)
         if written or self.always:
-            await sync_to_async(self._tell)(request, response, seen, written)
+            await sync_to_async(self._add_token)(request, response, seen, written)
         return response
 
-    # -- in -------------------------------------------------------------------------------------
+    # -- the request ----------------------------------------------------------------------------
 
-    def _asked(self, request: HttpRequest) -> Places:
+    def _requested_positions(self, request: HttpRequest) -> Positions:
+        """Return the highest index for each source, of those in the request's header and cookie."""
         tokens = [request.headers.get(self.header, "")]
         if self.cookie_name is not None:
             tokens.append(request.COOKIES.get(self.cookie_name, ""))
-        asked: Places = {}
+        requested: Positions = {}
         for token in tokens:
-            for place, index in self._read(token).items():
-                asked[place] = max(index, asked.get(place, 0))
-        return asked
+            for source, index in self._parse_token(token).items():
+                requested[source] = max(index, requested.get(source, 0))
+        return requested
 
-    def _read(self, token: str) -> Places:
+    def _parse_token(self, token: str) -> Positions:
         if not token or len(token) > TOKEN_LENGTH_MAX:
             return {}
         try:
-            places = signing.loads(token, salt=SALT)
+            items = signing.loads(token, salt=SALT)
             return {
                 (str(cluster), str(group)): at_least_level(index).index
-                for cluster, group, index in places
+                for cluster, group, index in items
             }
         except (signing.BadSignature, ValueError, TypeError):
             return {}
 
-    def _catch_up(self, asked: Places) -> Places:
-        """Wait until the local databases have applied these indexes; returns those of this cluster."""
-        seen: Places = {}
-        groups = {group for _, group in asked}
+    def _catch_up(self, requested: Positions) -> Positions:
+        """Wait until the local databases have applied the indexes of this cluster, and return
+        those.
+        """
+        seen: Positions = {}
+        groups = {group for _, group in requested}
         for alias in [each for each in replicated_aliases() if group_of(each) in groups]:
-            place, applied_index = _state(alias)
-            index = asked.get(place, 0)
+            source, applied_index = _local_position(alias)
+            index = requested.get(source, 0)
             if index > applied_index:
                 replication = connections[alias].replication  # type: ignore[attr-defined]
                 replication.freshness.reach(at_least_level(index, self.wait_s_max))
             if index:
-                seen[place] = index
+                seen[source] = index
         return seen
 
     def unavailable(self, error: ReplicationError) -> HttpResponse:
-        """The response of a machine that has not caught up in time."""
+        """Return the response for a request if this machine has not caught up in time."""
         return HttpResponse(
             "This machine does not show your last change yet. Nothing was done; try again in a "
             "moment.\n",
@@ -140,25 +146,26 @@ class ReadYourWritesMiddleware:
             headers={"Retry-After": "1", "Cache-Control": "no-store"},
         )
 
-    # -- out ------------------------------------------------------------------------------------
+    # -- the response ---------------------------------------------------------------------------
 
-    def _tell(
+    def _add_token(
         self,
         request: HttpRequest,
         response: HttpResponseBase,
-        seen: Places,
+        seen: Positions,
         written: dict[str, int],
     ) -> None:
-        told = dict(seen)
+        """Add a token with the indexes that the request brought or wrote to the response."""
+        positions = dict(seen)
         for alias in replicated_aliases():
             opened = self.always and connections[alias].connection is not None
             if alias in written or opened:
-                place, applied_index = _state(alias)
-                shown = applied_index if self.always else 0
-                told[place] = max(told.get(place, 0), written.get(alias, 0), shown)
-        if not told:
+                source, applied_index = _local_position(alias)
+                read_index = applied_index if self.always else 0
+                positions[source] = max(positions.get(source, 0), written.get(alias, 0), read_index)
+        if not positions:
             return
-        token = signing.dumps([(*place, index) for place, index in told.items()], salt=SALT)
+        token = signing.dumps([(*source, index) for source, index in positions.items()], salt=SALT)
         response.headers[self.header] = token
         if self.cookie_name is not None:
             response.set_cookie(
@@ -173,14 +180,16 @@ class ReadYourWritesMiddleware:
             )
 
 
-def _state(alias: str) -> tuple[tuple[str, str], int]:
-    """Cluster id, in hexadecimal, and group of the local database, and its applied index."""
+def _local_position(alias: str) -> tuple[tuple[str, str], int]:
+    """Return a local database's source (cluster id in hexadecimal, and group) and its applied
+    index.
+    """
     connection = connections[alias]
     connection.ensure_connection()
     try:
-        # On the raw connection, past query logs and execute wrappers.
+        # The raw connection bypasses the query log and execute wrappers.
         row = connection.connection.execute(STATE_SQL).fetchone()
     except sqlite3.Error:
-        row = None  # its node has not set it up yet
+        row = None  # The raftnode has not created the system tables yet.
     cluster, applied_index = row or (b"", 0)
     return ((cluster or b"").hex(), group_of(alias)), int(applied_index)

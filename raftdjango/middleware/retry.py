@@ -1,7 +1,7 @@
 """Runs a view again after a `TransactionConflict`.
 
-The middleware does so only if that is harmless: the request's method or a decorator says that the view may
-run twice, nothing that it wrote was committed, and its changes to the request can be undone.
+The middleware does so only if that is harmless: the HTTP method or a decorator allows the view to
+run twice, nothing that the view wrote was committed, and the request's body can be read again.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from django.http.request import UnreadablePostError
 from raftdjango.client.own_writes import Record, recording
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.middleware.marks import choice_of
-from raftdjango.middleware.undo import Undo
+from raftdjango.middleware.decorators import retry_choice
+from raftdjango.middleware.saved_request import SavedRequest
 from raftdjango.transaction.retry import immediate, prepare_next
 
 if TYPE_CHECKING:
@@ -30,27 +30,29 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.requests")
 
-STATE = "_raftdjango_retry"
-PARTLY = (
-    "Something else that this request wrote is committed and stays: an earlier block, one of another "
-    "database, or what a hook wrote. So RetryMiddleware does not run the view again."
+STATE_ATTRIBUTE = "_raftdjango_retry"
+PARTLY_COMMITTED = (
+    "Something else that this request wrote is committed and stays: an earlier block, one of "
+    "another database, or what a hook wrote. So RetryMiddleware does not run the view again."
 )
 
 
 class RetryMiddleware:
-    """Put it last in `MIDDLEWARE`: what stands behind it is run again with the view.
+    """Runs a view again if it raises `TransactionConflict`.
 
-    Derive from it to choose otherwise.
+    Put it last in `MIDDLEWARE`, because later middleware runs again with the view. Subclass it to
+    change its attributes.
     """
 
     sync_capable = True
     async_capable = True
 
     methods: ClassVar[frozenset[str]] = frozenset({"GET", "HEAD", "OPTIONS", "PUT", "DELETE"})
-    """Idempotent by the definition of HTTP."""
+    """The methods that are retried without a decorator. HTTP defines these as idempotent."""
     attempts: ClassVar[int] = 5
     exclusive_after: ClassVar[int] = 3
-    """Conflicts after which the view runs in the mode IMMEDIATE; see `atomic_retry`."""
+    """The number of conflicts after which the view runs in the mode IMMEDIATE: see `atomic_retry`.
+    """
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self.get_response = get_response
@@ -59,75 +61,81 @@ class RetryMiddleware:
             markcoroutinefunction(self)
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Run the view, again after each conflict."""
+        """Run the view until `process_exception` notes no conflict."""
         if self._async:
-            return self._answer_async(request)
-        run = Run(request)
+            return self._call_async(request)
+        state = RetryState(request)
         while True:
-            self._begin(run)
+            self._prepare_attempt(state)
             with (
-                immediate(None, when=run.attempt > self.exclusive_after),
-                recording() as run.written,
+                immediate(None, when=state.attempt > self.exclusive_after),
+                recording() as state.written,
             ):
                 response = self.get_response(request)
-            if run.conflict is None:
+            if state.conflict is None:
                 return response
 
-    async def _answer_async(self, request: HttpRequest) -> HttpResponseBase:
-        run = Run(request)
+    async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
+        state = RetryState(request)
         while True:
-            # Where synchronous views, and what asynchronous ones ask the database, run as well.
-            await sync_to_async(self._begin)(run)
+            # This runs in the thread of synchronous views and of the queries of asynchronous ones,
+            # so it uses their connection.
+            await sync_to_async(self._prepare_attempt)(state)
             with (
-                immediate(None, when=run.attempt > self.exclusive_after),
-                recording() as run.written,
+                immediate(None, when=state.attempt > self.exclusive_after),
+                recording() as state.written,
             ):
                 response: HttpResponseBase = await self.get_response(request)
-            if run.conflict is None:
+            if state.conflict is None:
                 return response
 
     def process_view(
         self, request: HttpRequest, view: Callable[..., Any], args: Any, kwargs: Any
     ) -> None:
-        """See whether this view may run again, and that its request's body can be read again."""
-        run: Run | None = getattr(request, STATE, None)
-        if run is not None:
-            chosen = choice_of(view, request.method)
-            run.allowed = request.method in self.methods if chosen is None else chosen
-            if run.allowed:
-                _keep_body(request)
+        """Decide whether this view may run again, and if so keep the request's body for the next
+        attempt.
+        """
+        state: RetryState | None = getattr(request, STATE_ATTRIBUTE, None)
+        if state is not None:
+            chosen = retry_choice(view, request.method)
+            state.allowed = request.method in self.methods if chosen is None else chosen
+            if state.allowed:
+                _buffer_body(request)
                 if not hasattr(request, "_body"):
-                    run.undo.remember_forms()
+                    state.saved.remember_forms()
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Catch a conflict if the view can run again."""
-        run: Run | None = getattr(request, STATE, None)
-        if run is None or not isinstance(error, TransactionConflict):
+        """Swallow a conflict and note it for `__call__`, if the view can run again."""
+        state: RetryState | None = getattr(request, STATE_ATTRIBUTE, None)
+        if state is None or not isinstance(error, TransactionConflict):
             return None
-        if run.written.committed:
-            error.add_note(PARTLY)
+        if state.written.committed:
+            error.add_note(PARTLY_COMMITTED)
         if (
-            not run.allowed
-            or run.attempt >= self.attempts
-            or run.written.may_have_written
-            or not _can_be_read_again(run)
+            not state.allowed
+            or state.attempt >= self.attempts
+            or state.written.may_have_written
+            or not _can_be_read_again(state)
         ):
             return None
-        run.conflict = error
-        return HttpResponse(status=503)  # No client sees it.
+        state.conflict = error
+        return HttpResponse(status=503)  # The next attempt replaces this response.
 
-    def _begin(self, run: Run) -> None:
+    def _prepare_attempt(self, state: RetryState) -> None:
+        """Start an attempt. After a conflict, first wait for the winning write and restore the
+        request.
+        """
         aliases = replicated_aliases()
         only = connections[aliases[0]] if len(aliases) == 1 else None
-        if run.conflict is not None:
-            logger.info("The view of %s runs again: %s", run.request.path, run.conflict)
-            prepare_next(only, run.conflict, run.attempt)
-            run.undo()
-        run.begin()
+        if state.conflict is not None:
+            logger.info("The view of %s runs again: %s", state.request.path, state.conflict)
+            prepare_next(only, state.conflict, state.attempt)
+            state.saved.restore()
+        state.next_attempt()
 
 
-class Run:
-    """A request's runs, and what it was like before the first."""
+class RetryState:
+    """The state of one request across its attempts. It attaches itself to the request."""
 
     def __init__(self, request: HttpRequest) -> None:
         self.request = request
@@ -135,18 +143,19 @@ class Run:
         self.allowed = False
         self.conflict: TransactionConflict | None = None
         self.written = Record()
-        setattr(request, STATE, self)
-        self.undo = Undo(request)
+        setattr(request, STATE_ATTRIBUTE, self)
+        self.saved = SavedRequest(request)
 
-    def begin(self) -> None:
-        """Another run."""
+    def next_attempt(self) -> None:
         self.attempt += 1
         self.conflict = None
         self.allowed = False
 
 
-def _keep_body(request: HttpRequest) -> None:
-    """Read the body now, so that the next run has it, unless it is too large to be kept in memory."""
+def _buffer_body(request: HttpRequest) -> None:
+    """Read the body into memory for later attempts, unless it is multipart, too large or partly
+    read.
+    """
     try:
         length = int(request.META.get("CONTENT_LENGTH") or 0)
     except ValueError:
@@ -159,14 +168,15 @@ def _keep_body(request: HttpRequest) -> None:
         and not getattr(request, "_read_started", False)
     ):
         try:
-            request.body  # noqa: B018 - keeps it
+            request.body  # noqa: B018 - buffers the body
         except UnreadablePostError:
-            return  # The view will meet it, if it asks for the body at all.
+            return  # The view gets the same error if it reads the body.
 
 
-def _can_be_read_again(run: Run) -> bool:
-    request = run.request
+def _can_be_read_again(state: RetryState) -> bool:
+    request = state.request
     if hasattr(request, "_body") or not getattr(request, "_read_started", False):
         return True
-    # An upload that Django has parsed.  With other methods it has the attribute without reading.
-    return request.method == "POST" and run.undo.has_forms
+    # The body was consumed, but the saved form can stand in for it. Only a POST has a real form:
+    # for other methods Django sets an empty one without parsing the body.
+    return request.method == "POST" and state.saved.has_forms

@@ -1,5 +1,13 @@
-"""The database as one ordinary file: out of the cluster, and in.
+"""The operations behind `raftctl`, the admin page and the maintenance tasks.
 
-For a management process beside a running raftnode.  What an ordinary file lacks of a cluster's, and the
-other way round, is known in `ordinary`.
+    status                                      status.py
+    add, remove, replace, promote, transfer     members.py
+    backup                                      backup.py, backup_storage.py
+    restore, adopt                              restore.py, which first calls adopt.py
+    verify                                      verify.py
+    resync                                      resync.py
+    recover                                     recover.py
+
+They run in a worker process, beside this machine's raftnode; only `recover` needs the raftnode to
+be stopped. They print nothing, and raise `CommandRefused` with a message for the operator.
 """

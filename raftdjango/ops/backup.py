@@ -1,4 +1,4 @@
-"""A backup: the database as of one log index, as an ordinary SQLite file."""
+"""`raftctl backup`: writes the database, as of one log index, to an ordinary SQLite file."""
 
 from __future__ import annotations
 
@@ -14,26 +14,28 @@ from raftdjango.applier import copy_database, open_database, remove_database
 from raftdjango.client.local_database import local_state
 from raftdjango.node.data_dir import sync_folder
 from raftdjango.node.free_space import shortage
-from raftdjango.ops import status as cluster_status
-from raftdjango.ops.members import CommandRefused
-from raftdjango.ops.plain_sqlite import damage, make_ordinary
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.plain_sqlite import find_damage, make_ordinary
+from raftdjango.ops.status import Unreachable, get_status
 from raftdjango.system_tables.schema import read_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 SPARE_BYTES = 16 * 1024 * 1024
+"""The free space that a backup needs in addition to the size of the database."""
 
 
 def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) -> int:
-    """Write this machine's database to `target`, checked and durable; the log index that it shows.
+    """Copy this machine's database to `target`, and return the log index that the copy shows.
 
-    An earlier file there is replaced once the new one is whole.
+    The copy is checked and synced to disk before it replaces an earlier file at `target`.
     """
     if not database.exists():
         raise CommandRefused(
             gettext(
-                "There is no database yet: %(path)s. Start the raftnode of this machine first: manage.py raftnode."
+                "There is no database yet: %(path)s. Start the raftnode of this machine first: "
+                "manage.py raftnode."
             )
             % {"path": database}
         )
@@ -44,7 +46,8 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
     if local_state(target) is not None:
         raise CommandRefused(
             gettext(
-                "%(path)s is the database of a node, and a backup would take its place. Choose another name."
+                "%(path)s is the database of a node, and a backup would take its place. Choose "
+                "another name."
             )
             % {"path": target}
         )
@@ -54,25 +57,26 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
         )
     if why := shortage([target.parent], database.stat().st_size + SPARE_BYTES, 1):
         raise CommandRefused(
-            gettext("There is no room for a backup: %(why)s. Choose another folder.") % {"why": why}
+            gettext("There is not enough free space for a backup: %(why)s. Choose another folder.")
+            % {"why": why}
         )
     part = target.with_name(f"{target.name}.part")
     remove_database(part)
     try:
         with closing(open_database(database, for_applier=False)) as source:
-            # What others write meanwhile is not seen.
+            # The transaction keeps writes that commit during the copy out of it.
             source.execute("BEGIN")
             state = read_state(source)
             if state is None or not state.applied_index:
                 raise CommandRefused(
                     gettext(
-                        "%(path)s has no data of a cluster yet. See whether this machine's raftnode is ready: manage.py "
-                        "raftctl status."
+                        "%(path)s has no data of a cluster yet. See whether this machine's "
+                        "raftnode is ready: manage.py raftctl status."
                     )
                     % {"path": database}
                 )
             copy_database(source, part, progress=progress)
-        finish(part)
+        _finish_copy(part)
         part.replace(target)
         sync_folder(target.parent)
     except (sqlite3.Error, OSError) as error:
@@ -85,33 +89,36 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
     return state.applied_index
 
 
-def check_source(alias: str, *, timeout_s: float) -> None:
-    """Refuse this machine's database if it is known to be wrong."""
-    with suppress(cluster_status.Unreachable):  # The database can be read without a raftnode.
-        if why := cluster_status.ask(alias, timeout_s=timeout_s).get("differs"):
+def check_not_diverged(alias: str, *, timeout_s: float) -> None:
+    """Refuse a backup if the raftnode knows that its database differs from the other members'."""
+    with suppress(Unreachable):  # A backup needs no running raftnode.
+        if why := get_status(alias, timeout_s=timeout_s).get("differs"):
             raise CommandRefused(
                 gettext(
-                    "Make the backup on another machine, since this one's database may be wrong: %(why)s."
+                    "Make the backup on another machine, since this one's database may be wrong: "
+                    "%(why)s."
                 )
                 % {"why": why}
             )
 
 
-def finish(path: Path) -> None:
-    """Make a copy ordinary and durable, and look whether it can be read."""
-    # Not as the applier does: nothing may be left in a file beside it.
+def _finish_copy(path: Path) -> None:
+    """Turn the copy into an ordinary database, check it for damage, and sync it to disk."""
+    # The applier's WAL mode is switched off, so that the backup is one file without a `-wal` beside
+    # it.
     with closing(open_database(path, for_applier=False)) as copy:
         copy.execute("PRAGMA query_only = OFF")
         copy.execute("PRAGMA journal_mode = DELETE")
         copy.execute("PRAGMA foreign_keys = OFF")
         make_ordinary(copy)
-        if wrong := damage(copy):
+        if damage := find_damage(copy):
             raise CommandRefused(
                 gettext(
-                    "This machine's database is damaged: %(wrong)s. Make the backup on another machine, and run "
-                    "here: manage.py raftctl resync. Then this machine copies another member's database."
+                    "This machine's database is damaged: %(wrong)s. Make the backup on another "
+                    "machine, and run here: manage.py raftctl resync. Then this machine copies "
+                    "another member's database."
                 )
-                % {"wrong": wrong}
+                % {"wrong": damage}
             )
     descriptor = os.open(path, os.O_RDWR)
     try:

@@ -1,4 +1,7 @@
-"""Backups in one of the project's `STORAGES`: written and read back in pieces, so that any size is possible."""
+"""`--storage`: uploads backups to one of the project's `STORAGES`, and downloads them.
+
+Files are streamed in chunks, so a backup may be larger than memory.
+"""
 
 from __future__ import annotations
 
@@ -13,40 +16,43 @@ from django.core.files import File
 from django.core.files.storage import InvalidStorageError, storages
 from django.utils.translation import gettext
 
-from raftdjango.ops.members import CommandRefused
+from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from django.core.files.storage import Storage
 
-PIECE_BYTES = 1024 * 1024
-SERVED = ("default", "staticfiles")
-"""Aliases whose files a site shows to its visitors."""
+CHUNK_BYTES = 1024 * 1024
+PUBLIC_STORAGES = ("default", "staticfiles")
+"""The aliases of the storages whose files a site shows to its visitors."""
 
 
-class _Sent(File):  # type: ignore[type-arg]
-    """A file that tells how much of it was read."""
+class _FileWithProgress(File):  # type: ignore[type-arg]
+    """A file that reports, after each read, how much of it has been read."""
 
     def __init__(self, file: IO[bytes], progress: Callable[[int, int], None]) -> None:
         super().__init__(file)
-        self._whole = file
+        self._source = file
         self._progress = progress
 
     def read(self, *size: int) -> bytes:
-        data = self._whole.read(*size)
-        self._progress(self._whole.tell(), self.size)
+        data = self._source.read(*size)
+        self._progress(self._source.tell(), self.size)
         return data
 
 
 def find_storage(alias: str) -> Storage:
-    """The storage of that alias, if a backup may be there."""
-    usable = ", ".join(sorted(set(settings.STORAGES) - set(SERVED))) or gettext("none yet")
-    if alias in SERVED:
+    """Return the storage of this alias. Refuse an unknown alias, and a storage that visitors can
+    see.
+    """
+    usable = ", ".join(sorted(set(settings.STORAGES) - set(PUBLIC_STORAGES))) or gettext("none yet")
+    if alias in PUBLIC_STORAGES:
         raise CommandRefused(
             gettext(
-                "The storage %(alias)s holds what visitors of the site can see, and a backup has passwords and "
-                "sessions. Give backups an alias of their own in STORAGES. There are: %(usable)s."
+                "The storage %(alias)s holds what visitors of the site can see, and a backup has "
+                "passwords and sessions. Give backups an alias of their own in STORAGES. There "
+                "are: %(usable)s."
             )
             % {"alias": alias, "usable": usable}
         )
@@ -59,9 +65,9 @@ def find_storage(alias: str) -> Storage:
         ) from error
 
 
-def check_free(storage: Storage, name: str) -> None:
-    """Refuse a name that is taken: some storages would choose another, some would overwrite."""
-    with _explained(name):
+def check_name_unused(storage: Storage, name: str) -> None:
+    """Refuse a name that exists: some storages would choose another, and some would overwrite."""
+    with _storage_errors_as_refusals(name):
         if not storage.exists(name):
             return
     raise CommandRefused(
@@ -70,21 +76,24 @@ def check_free(storage: Storage, name: str) -> None:
     )
 
 
-def put(
+def upload(
     storage: Storage,
     name: str,
     path: Path,
-    sending: Callable[[int, int], None],
-    checking: Callable[[int, int], None],
+    on_sent: Callable[[int, int], None],
+    on_checked: Callable[[int, int], None],
 ) -> str:
-    """Write a file there, and read it back; the name that the storage gave it."""
+    """Upload a file, read it back to check it, and return the name that the storage gave it.
+
+    An upload that fails the check is deleted.
+    """
     with path.open("rb") as file:
         written = hashlib.file_digest(file, "sha256").digest()
-    with _explained(name), path.open("rb") as file:
-        name = storage.save(name, _Sent(file, sending))
+    with _storage_errors_as_refusals(name), path.open("rb") as file:
+        name = storage.save(name, _FileWithProgress(file, on_sent))
     try:
-        with _explained(name):
-            found = _read(storage, name, None, path.stat().st_size, checking)
+        with _storage_errors_as_refusals(name):
+            found = _read(storage, name, None, path.stat().st_size, on_checked)
         if found != written:
             raise CommandRefused(
                 gettext("%(name)s was damaged on its way, and is deleted. Run the command again.")
@@ -98,11 +107,11 @@ def put(
 
 
 @contextmanager
-def fetched(storage: Storage, name: str, progress: Callable[[int, int], None]) -> Iterator[Path]:
-    """A file from there, on this machine as long as the block lasts.  TMPDIR says where there is room."""
+def downloaded(storage: Storage, name: str, progress: Callable[[int, int], None]) -> Iterator[Path]:
+    """Download a file into the temporary folder (`TMPDIR`), and delete it when the context ends."""
     with TemporaryDirectory(prefix="raftctl-") as folder:
         path = Path(folder) / "file"
-        with _explained(name), path.open("wb") as file:
+        with _storage_errors_as_refusals(name), path.open("wb") as file:
             _read(storage, name, file, storage.size(name), progress)
         yield path
 
@@ -114,9 +123,10 @@ def _read(
     size: int,
     progress: Callable[[int, int], None],
 ) -> bytes:
+    """Return the SHA-256 digest of a stored file, and copy the file to `into` if that is given."""
     digest, done = hashlib.sha256(), 0
     with storage.open(name) as file:
-        while data := file.read(PIECE_BYTES):
+        while data := file.read(CHUNK_BYTES):
             digest.update(data)
             if into is not None:
                 into.write(data)
@@ -126,8 +136,8 @@ def _read(
 
 
 @contextmanager
-def _explained(name: str) -> Iterator[None]:
-    """Each storage has errors of its own."""
+def _storage_errors_as_refusals(name: str) -> Iterator[None]:
+    """Turn any exception into `CommandRefused`, because storages have no common class of errors."""
     try:
         yield
     except CommandRefused:

@@ -1,7 +1,8 @@
-"""Changes members and leader of a cluster, for `raftctl` and the admin.
+"""`raftctl add`, `remove`, `replace`, `promote` and `transfer`: changes the members or the leader.
 
-Every change is an entry that any machine may propose; the leader carries it out.  `steer` says what it has
-come to, and raises `CommandRefused` with what to do instead.
+Each change is a log entry that any machine may propose, and that the leader then carries out. A
+`_plan_*` function checks one change against the status and returns its entry. `change_membership`
+proposes the entries and waits for their result.
 """
 
 from __future__ import annotations
@@ -9,65 +10,69 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db import connections
 from django.utils.translation import gettext
 
-from raftdjango.backends.sqlite3 import commit
-from raftdjango.checks.reading import NAME_PATTERN, NAME_RULE, url_problem
+from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.entries import MEMBERS_LEVEL, ChangeMember, HandOver, MemberRole, member_id
-from raftdjango.ops import status as cluster_status
-from raftdjango.ops.status import Health
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.local_node import propose
+from raftdjango.ops.status import (
+    POLL_S,
+    Health,
+    Unreachable,
+    get_status,
+    member_statuses,
+    wait_for_leader,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from raftdjango.entries import Body
 
-WAIT_S = 15.0
-"""For what the leader makes of a change; longer, it goes on by itself."""
-LOOK_S = 0.1
+RESULT_TIMEOUT_S = 15.0
+"""How long a command waits for the leader to carry out a change. The leader continues after that.
+"""
 
 
-class CommandRefused(Exception):
-    """Nothing was changed; says why, and what to do."""
+class NothingToChange(CommandRefused):
+    """The change does not apply to this database, usually because it has been made already."""
 
 
-class Done(CommandRefused):
-    """There is nothing to change."""
-
-
-class Change(NamedTuple):
-    """What has to be proposed, and what it has come to."""
+class PlannedChange(NamedTuple):
+    """A change that has passed its checks and is not proposed yet."""
 
     body: Body
-    outcome: Callable[[], str]
+    await_result: Callable[[], str]
+    """Waits until the proposed change takes effect, and returns a message for the operator."""
 
 
-def steer(
-    verb: str, name: str, *more: str, timeout_s: float, aliases: Sequence[str] | None = None
+def change_membership(
+    verb: str, name: str, *arguments: str, timeout_s: float, aliases: Sequence[str] | None = None
 ) -> str:
-    """Do what `verb` says in these databases, if it may be done in all; `None`: in all that are replicated.
+    """Carry out a verb of `raftctl` for the node `name`, and return a message for the operator.
 
-    A member is a machine, whose raftnode ends when it is removed from one of them: so all are told before
-    the first one has come to anything.
+    The change is made in the databases `aliases`, by default in all replicated ones. If one of them
+    refuses it, it is made in none. All entries are proposed before any result is awaited, because a
+    raftnode exits as soon as it is removed from one of its databases.
     """
-    changes: dict[str, Change] = {}
-    done: list[Done] = []
+    changes: dict[str, PlannedChange] = {}
+    unchanged: list[NothingToChange] = []
     for alias in replicated_aliases() if aliases is None else aliases:
         try:
-            changes[alias] = VERBS[verb](alias, name, *more, timeout_s=timeout_s)
-        except Done as nothing:
-            done.append(nothing)
+            changes[alias] = _PLANNERS[verb](alias, name, *arguments, timeout_s=timeout_s)
+        except NothingToChange as refusal:
+            unchanged.append(refusal)
     if not changes:
-        raise done[0]
+        raise unchanged[0]
     for alias, change in changes.items():
-        _propose(alias, change.body)
-    return "\n".join(dict.fromkeys(change.outcome() for change in changes.values()))
+        propose(alias, change.body)
+    return "\n".join(dict.fromkeys(change.await_result() for change in changes.values()))
 
 
-def _add(alias: str, name: str, url: str, *, timeout_s: float) -> Change:
-    """Let a machine of this name join."""
+def _plan_add(alias: str, name: str, url: str, *, timeout_s: float) -> PlannedChange:
+    """Plan to allow a new machine of this name and address to join."""
     status = _status(alias, timeout_s)
     if not NAME_PATTERN.fullmatch(name):
         raise CommandRefused(
@@ -80,9 +85,10 @@ def _add(alias: str, name: str, url: str, *, timeout_s: float) -> Change:
             % {"url": url, "problem": problem}
         )
     if any(row["id"] == name for row in status["members"]):
-        raise Done(
+        raise NothingToChange(
             gettext(
-                "Node %(name)s is a member already. If that machine is gone: manage.py raftctl replace %(name)s."
+                "Node %(name)s is a member already. If that machine is gone: manage.py raftctl "
+                "replace %(name)s."
             )
             % {"name": name}
         )
@@ -95,25 +101,25 @@ def _add(alias: str, name: str, url: str, *, timeout_s: float) -> Change:
             )
             % {"url": url, "other": taken[0]}
         )
-    return Change(
+    return PlannedChange(
         ChangeMember(member_id(name, b""), url, role=MemberRole.EXPECTED),
         lambda: gettext("Node %(name)s may join: start its raftnode.") % {"name": name},
     )
 
 
-def _remove(alias: str, name: str, *, timeout_s: float) -> Change:
-    """Remove a member for good."""
+def _plan_remove(alias: str, name: str, *, timeout_s: float) -> PlannedChange:
+    """Plan to remove a member for good, or to withdraw a machine's permission to join."""
     status = _status(alias, timeout_s)
     if name in status["expected"]:
-        return Change(
+        return PlannedChange(
             ChangeMember(member_id(name, b""), role=MemberRole.GONE),
             lambda: gettext("Node %(name)s may not join any more.") % {"name": name},
         )
-    row = _member(status, name)
-    _check_rest(status, name)
+    row = _member_row(status, name)
+    _check_majority_remains(status, name)
 
-    def outcome() -> str:
-        done = _wait(alias, timeout_s, lambda now: _is_gone(now, row["member"]))
+    def await_result() -> str:
+        done = _wait_for_status(alias, timeout_s, lambda now: _is_gone(now, row["member"]))
         text = (
             gettext("Node %(name)s is no member any more.")
             if done
@@ -121,168 +127,140 @@ def _remove(alias: str, name: str, *, timeout_s: float) -> Change:
         )
         return text % {"name": name}
 
-    return Change(ChangeMember(row["member"], role=MemberRole.LEAVING), outcome)
+    return PlannedChange(ChangeMember(row["member"], role=MemberRole.LEAVING), await_result)
 
 
-def _replace(alias: str, name: str, *, timeout_s: float) -> Change:
-    """Remove a member that is gone, and let a new machine of its name join."""
+def _plan_replace(alias: str, name: str, *, timeout_s: float) -> PlannedChange:
+    """Plan to remove a member that is gone, and to allow a new machine of its name to join."""
     status = _status(alias, timeout_s)
     address = status["expected"].get(name)
     if address is None:
-        address = _member(status, name)["address"]
-        # A node that has just ended is missed after two election timeouts; followers hear of it a second later.
-        missed_s = 2 * get_settings().election_timeout_ms / 1000 + 1.5
-        if name == status["node"] or not _wait(
-            alias, timeout_s, lambda now: _health(now).get(name) is not Health.GOOD, missed_s
+        address = _member_row(status, name)["address"]
+        # The leader takes two election timeouts to notice that a node has stopped, and the
+        # followers learn of it a second later.
+        noticed_within_s = 2 * get_settings().election_timeout_ms / 1000 + 1.5
+        if name == status["node"] or not _wait_for_status(
+            alias,
+            timeout_s,
+            lambda now: _health_by_name(now).get(name) is not Health.GOOD,
+            noticed_within_s,
         ):
             raise CommandRefused(
                 gettext(
-                    "Node %(name)s is in step. Stop its raftnode first, if another machine is to take its place."
+                    "Node %(name)s is in step. Stop its raftnode first, if another machine is to "
+                    "take its place."
                 )
                 % {"name": name}
             )
-    return Change(
+    return PlannedChange(
         ChangeMember(member_id(name, b""), address, role=MemberRole.EXPECTED),
         lambda: (
             gettext(
-                "A new machine may join as %(name)s: start its raftnode, with an empty DATA_DIR and without a "
-                "database file."
+                "A new machine may join as %(name)s: start its raftnode, with an empty DATA_DIR "
+                "and without a database file."
             )
             % {"name": name}
         ),
     )
 
 
-def _promote(alias: str, name: str, *, timeout_s: float) -> Change:
-    """Give an observer a vote."""
-    row = _member(_status(alias, timeout_s), name)
+def _plan_promote(alias: str, name: str, *, timeout_s: float) -> PlannedChange:
+    """Plan to give an observer a vote."""
+    row = _member_row(_status(alias, timeout_s), name)
     if row["voter"]:
-        raise Done(gettext("Node %(name)s has a vote already.") % {"name": name})
+        raise NothingToChange(gettext("Node %(name)s has a vote already.") % {"name": name})
 
-    def outcome() -> str:
-        if _wait(alias, timeout_s, lambda now: _member(now, name)["voter"]):
+    def await_result() -> str:
+        if _wait_for_status(alias, timeout_s, lambda now: _member_row(now, name)["voter"]):
             return gettext("Node %(name)s has a vote now.") % {"name": name}
         return gettext("Node %(name)s will have a vote as soon as it has caught up.") % {
             "name": name
         }
 
-    return Change(ChangeMember(row["member"], role=MemberRole.VOTER), outcome)
+    return PlannedChange(ChangeMember(row["member"], role=MemberRole.VOTER), await_result)
 
 
-def _transfer(alias: str, name: str, *, timeout_s: float) -> Change:
-    """Have another member lead."""
+def _plan_transfer(alias: str, name: str, *, timeout_s: float) -> PlannedChange:
+    """Plan to transfer the leadership to a member."""
     status = _status(alias, timeout_s)
-    row = _member(status, name)
+    row = _member_row(status, name)
     if status["leader"] == name:
-        raise Done(gettext("Node %(name)s leads already.") % {"name": name})
+        raise NothingToChange(gettext("Node %(name)s leads already.") % {"name": name})
     if not row["voter"]:
         raise CommandRefused(
             gettext(
-                "Node %(name)s has no vote and cannot lead. First: manage.py raftctl promote %(name)s."
+                "Node %(name)s has no vote and cannot lead. First: manage.py raftctl promote "
+                "%(name)s."
             )
             % {"name": name}
         )
-    if _health(status)[name] in {Health.SILENT, Health.UNHEARD}:
+    if _health_by_name(status)[name] in {Health.SILENT, Health.UNHEARD}:
         raise CommandRefused(
             gettext("Node %(name)s cannot be reached. Start its raftnode first.") % {"name": name}
         )
 
-    def outcome() -> str:
-        if _wait(alias, timeout_s, lambda now: now["leader"] == name):
+    def await_result() -> str:
+        if _wait_for_status(alias, timeout_s, lambda now: now["leader"] == name):
             return gettext("Node %(name)s leads now.") % {"name": name}
         raise CommandRefused(
             gettext(
-                "Node %(name)s did not take over in time. See what is the matter: manage.py raftctl status."
+                "Node %(name)s did not take over in time. See what is the matter: manage.py "
+                "raftctl status."
             )
             % {"name": name}
         )
 
-    return Change(HandOver(row["member"]), outcome)
+    return PlannedChange(HandOver(row["member"]), await_result)
 
 
-VERBS: Mapping[str, Callable[..., Change]] = {
-    "add": _add,
-    "remove": _remove,
-    "replace": _replace,
-    "promote": _promote,
-    "transfer": _transfer,
+_PLANNERS: Mapping[str, Callable[..., PlannedChange]] = {
+    "add": _plan_add,
+    "remove": _plan_remove,
+    "replace": _plan_replace,
+    "promote": _plan_promote,
+    "transfer": _plan_transfer,
 }
 
 
 def _status(alias: str, timeout_s: float) -> dict[str, Any]:
-    return settled(alias, timeout_s=timeout_s, level=MEMBERS_LEVEL)
+    return wait_for_leader(alias, timeout_s=timeout_s, level=MEMBERS_LEVEL)
 
 
-def settled(alias: str, *, timeout_s: float, level: int) -> dict[str, Any]:
-    """The status once there is a leader and the level is reached: a new cluster raises it within seconds."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        status = cluster_status.ask(alias, timeout_s=timeout_s)
-        is_settled = status["leader"] is not None and status["level"] >= level
-        if is_settled:
-            return status
-        if time.monotonic() > deadline:
-            break
-        time.sleep(LOOK_S)
-    if status["leader"] is None and status["cluster_id"]:
-        raise CommandRefused(
-            gettext(
-                "No leader is known, so most likely no majority of the members can be reached, and nothing "
-                "can be changed. See which ones have to be started: manage.py raftctl status."
-            )
-        )
-    if not status["cluster_id"]:
-        raise CommandRefused(
-            gettext("Nothing was changed, since this machine is in no cluster yet: %(reason)s.")
-            % {"reason": status["not_ready_reason"]}
-        )
-    raise CommandRefused(
-        gettext(
-            "The members work at level %(level)d, and this command needs level %(needed)d. Install the newest "
-            "release on all members, start them all, and try again after a few seconds."
-        )
-        % {"level": status["level"], "needed": level}
-    )
-
-
-def _propose(alias: str, body: Body) -> None:
-    outcome = commit.propose_body(connections[alias].replication, body)  # type: ignore[attr-defined]
-    commit.raise_verdict(outcome)
-
-
-def _member(status: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+def _member_row(status: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    """Return a member's row of the status. Of two with this name, prefer the one that stays."""
     rows = [row for row in status["members"] if row["id"] == name]
     if not rows:
         names = ", ".join(sorted({row["id"] for row in status["members"]}))
-        raise Done(
+        raise NothingToChange(
             gettext("Node %(name)s is no member; members are: %(names)s.")
             % {"name": name, "names": names}
         )
-    here: Mapping[str, Any] = next((row for row in rows if row["wanted"] != "leaving"), rows[0])
-    return here
+    found: Mapping[str, Any] = next((row for row in rows if row["wanted"] != "leaving"), rows[0])
+    return found
 
 
-def _health(status: Mapping[str, Any]) -> dict[str, Health]:
-    return {member.id: member.health for member in cluster_status.members(status)}
+def _health_by_name(status: Mapping[str, Any]) -> dict[str, Health]:
+    return {member.id: member.health for member in member_statuses(status)}
 
 
-def _check_rest(status: Mapping[str, Any], name: str) -> None:
-    """Refuse to remove a member without which the others cannot decide."""
+def _check_majority_remains(status: Mapping[str, Any], name: str) -> None:
+    """Refuse to remove a member if the remaining voters could not form a majority now."""
     others = sorted(row["id"] for row in status["members"] if row["voter"] and row["id"] != name)
     if not others:
         raise CommandRefused(
             gettext("Node %(name)s is the only member with a vote. Let another join first.")
             % {"name": name}
         )
-    health = _health(status)
-    # One that is far behind acknowledges nothing new until it has caught up.
-    lacking = {Health.SILENT, Health.UNHEARD, Health.BEHIND}
-    silent = [other for other in others if health[other] in lacking]
+    health = _health_by_name(status)
+    # A member that is far behind acknowledges no new entry until it has caught up.
+    unavailable = {Health.SILENT, Health.UNHEARD, Health.BEHIND}
+    silent = [other for other in others if health[other] in unavailable]
     if 2 * (len(others) - len(silent)) <= len(others):
         raise CommandRefused(
             gettext(
-                "Without %(name)s the cluster would have no majority, since %(silent)s cannot be reached or is "
-                "behind. Start or replace %(silent)s first, or wait until manage.py raftctl status shows it in step."
+                "Without %(name)s the cluster would have no majority, since %(silent)s cannot be "
+                "reached or is behind. Start or replace %(silent)s first, or wait until "
+                "manage.py raftctl status shows it in step."
             )
             % {"name": name, "silent": ", ".join(silent)}
         )
@@ -292,19 +270,19 @@ def _is_gone(status: Mapping[str, Any], member: str) -> bool:
     return all(row["member"] != member for row in status["members"])
 
 
-def _wait(
+def _wait_for_status(
     alias: str,
     timeout_s: float,
     condition: Callable[[dict[str, Any]], bool],
     wait_s: float | None = None,
 ) -> bool:
-    """Wait until the status shows it; False: not in time."""
-    deadline = time.monotonic() + (wait_s or WAIT_S)
+    """Poll the status until it meets `condition`, and return whether it did so in time."""
+    deadline = time.monotonic() + (wait_s or RESULT_TIMEOUT_S)
     while time.monotonic() < deadline:
         try:
-            if condition(cluster_status.ask(alias, timeout_s=timeout_s)):
+            if condition(get_status(alias, timeout_s=timeout_s)):
                 return True
-        except cluster_status.Unreachable:
-            return False  # This machine itself was removed.
-        time.sleep(LOOK_S)
+        except Unreachable:
+            return False  # This machine was removed, so its raftnode has exited.
+        time.sleep(POLL_S)
     return False

@@ -1,4 +1,4 @@
-"""Asks several members at the same time."""
+"""Calls several members at the same time."""
 
 from __future__ import annotations
 
@@ -9,24 +9,25 @@ from typing import TYPE_CHECKING, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-Member = TypeVar("Member")
-Answer = TypeVar("Answer")
+T = TypeVar("T")
+R = TypeVar("R")
 
 
-def at_once(ask: Callable[[Member], Answer], members: Iterable[Member]) -> list[Answer]:
-    """What `ask` gives for each, in their order.
+def map_in_threads(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Call `function` for each item in a thread of its own, and return the results in order.
 
-    After Ctrl-C the process ends without waiting for a member that is silent, as it would with a pool.
+    The threads are daemons, so Ctrl-C ends the process at once. A thread pool would wait for a
+    member that does not answer.
     """
 
-    def run(future: Future[Answer], member: Member) -> None:
+    def run(future: Future[R], item: T) -> None:
         try:
-            future.set_result(ask(member))
+            future.set_result(function(item))
         except BaseException as error:
             future.set_exception(error)
 
     futures = []
-    for member in members:
-        futures.append(future := Future[Answer]())
-        Thread(target=run, args=(future, member), daemon=True).start()
+    for item in items:
+        futures.append(future := Future[R]())
+        Thread(target=run, args=(future, item), daemon=True).start()
     return [future.result() for future in futures]

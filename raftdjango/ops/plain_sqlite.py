@@ -1,7 +1,8 @@
-"""Between a cluster's database and an ordinary one: what has to go, and what has to be changed.
+"""Converts a copy of a cluster's database into an ordinary SQLite database.
 
-An ordinary database has none of the product's tables.  What they alone know and Django needs goes with the
-data: how far the keys were used.
+An ordinary database has no system tables, and has its triggers as the project declared them. Django
+needs one fact of the system tables, namely which automatic keys are used up, so that fact moves to
+`sqlite_sequence`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def make_ordinary(connection: sqlite3.Connection) -> None:
-    """Turn a copy of a cluster's database into what stock Django would have made of it."""
+    """Turn a copy of a cluster's database into the database that stock Django would have made."""
     if not has_tables(connection):
         return
     connection.execute("BEGIN IMMEDIATE")
@@ -30,7 +31,7 @@ def make_ordinary(connection: sqlite3.Connection) -> None:
 
 
 def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], str]) -> None:
-    """Make those triggers anew of which `rewrite` makes something else."""
+    """Pass the SQL of each trigger through `rewrite`, and recreate a trigger if it changes."""
     for name, sql in connection.execute(
         "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger' ORDER BY rowid"
     ).fetchall():
@@ -40,10 +41,14 @@ def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], st
 
 
 def _raise_sequences(connection: sqlite3.Connection) -> None:
-    """No key that was set aside is given again: code may know it, or a page show it."""
+    """Raise the AUTOINCREMENT counters past all keys that workers have reserved.
+
+    A reserved key must not be used again even if it has no row: code may know it, or a page show
+    it.
+    """
     if not has_table(connection, "sqlite_sequence"):
         return
-    for name, following, sql in connection.execute(
+    for name, next_key, sql in connection.execute(
         f"SELECT table_name, next_key, sql FROM main.{KEY} JOIN main.sqlite_master"
         " ON type = 'table' AND name = table_name"
     ).fetchall():
@@ -51,16 +56,19 @@ def _raise_sequences(connection: sqlite3.Connection) -> None:
             continue
         changed = connection.execute(
             "UPDATE main.sqlite_sequence SET seq = max(CAST(seq AS INTEGER), ?) WHERE name = ?",
-            (following - 1, name),
+            (next_key - 1, name),
         ).rowcount
         if not changed:
             connection.execute(
-                "INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, following - 1)
+                "INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, next_key - 1)
             )
 
 
-def damage(connection: sqlite3.Connection) -> str:
-    """What SQLite finds wrong with the file; empty: nothing.  Rows that break a rule are no damage."""
+def find_damage(connection: sqlite3.Connection) -> str:
+    """Return the first damage that SQLite's `quick_check` finds, or an empty string.
+
+    Rows that violate a CHECK or NOT NULL constraint do not count as damage.
+    """
     connection.execute("PRAGMA ignore_check_constraints = ON")
     try:
         found = [str(text) for (text,) in connection.execute("PRAGMA main.quick_check")]

@@ -1,8 +1,8 @@
-"""Goes on with what one machine has, where the majority of a cluster is gone for good.
+"""`raftctl recover`: starts a new cluster from one machine after the majority is lost for good.
 
-The machine becomes a cluster of one with a new id, so members of the old cluster that come back cannot
-take part.  If this is interrupted, run it again: it changes the database in one transaction, and replaces the
-old log's folder by a complete one.
+The machine becomes a cluster of one with a new cluster id, so members of the old cluster that come
+back cannot take part. An interrupted recovery can be run again: it changes the database in one
+transaction, and builds the new log's folder completely before it moves that into place.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from raftdjango.node.errors import StartRefused
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.snapshots.uploaded import GivenFiles
 from raftdjango.node.startup_checks import read_members
-from raftdjango.ops.members import CommandRefused
+from raftdjango.ops.errors import CommandRefused
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
 
 if TYPE_CHECKING:
@@ -46,43 +46,44 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
 
-"""Of the log, applied at once."""
-ANSWER_S = 2.0
-LOCK_S = 10.0
-"""For workers that have the database's write lock."""
+PROBE_TIMEOUT_S = 2.0
+BUSY_TIMEOUT_S = 10.0
+"""How long to wait for a worker that holds SQLite's write lock on the database file."""
 CLUSTER_ID_BYTES = 16
 
 
-class Found(NamedTuple):
-    """What is left of one database here."""
+class SurvivingState(NamedTuple):
+    """The data that this machine still has of one replicated database."""
 
     alias: str
     database: Path
     applied_index: int
     last_index: int
-    """Of the log; the applied index where there is none."""
+    """The index of the last entry of the log, or the applied index if the log has no later entry.
+    """
     last_term: int
-    """Of that entry.  Of two machines the one with the later term has all that was acknowledged, though its log
-    may be the shorter one."""
-    written: datetime
+    """The term of that entry. Of two machines, the one with the later term has all acknowledged
+    writes that the other has, even if its log is shorter.
+    """
+    last_written: datetime
     others: dict[str, str]
-    """Address by name of the members that would be left behind."""
+    """The addresses, by name, of the members that a recovery leaves behind."""
 
 
-def look(alias: str) -> Found:
-    """What this machine has; reads only, and refuses where nothing can be recovered."""
+def read_surviving_state(alias: str) -> SurvivingState:
+    """Read the database and the log without changing them. Refuse if they cannot be recovered."""
     settings, database = get_settings(), database_path(alias)
-    state, others = _read(database, settings.node_id)
+    state, others = _read_database(database, settings.node_id)
     log = settings.group_dir(group_of(alias)) / "log"
-    last = state.applied_term, state.applied_index
+    last_term, last_index = state.applied_term, state.applied_index
     if log.exists():
         with closing(_open_log(log)) as store:
             if state.applied_index < store.first_index - 1:
                 raise CommandRefused(
                     gettext(
-                        "The database %(path)s ends at entry %(applied)d, and the log begins at entry %(first)d: the "
-                        "entries between them are gone. Run this command on another machine, or put a newer copy of "
-                        "the database there."
+                        "The database %(path)s ends at entry %(applied)d, and the log begins at "
+                        "entry %(first)d: the entries between them are gone. Run this command on "
+                        "another machine, or put a newer copy of the database there."
                     )
                     % {
                         "path": database,
@@ -91,50 +92,51 @@ def look(alias: str) -> Found:
                     }
                 )
             if store.last_index > state.applied_index:
-                last = store.term(store.last_index), store.last_index
-    written = max(path.stat().st_mtime for path in database.parent.glob(f"{database.name}*"))
-    return Found(
+                last_term, last_index = store.term(store.last_index), store.last_index
+    last_written = max(path.stat().st_mtime for path in database.parent.glob(f"{database.name}*"))
+    return SurvivingState(
         alias,
         database,
         state.applied_index,
-        last[1],
-        last[0],
-        datetime.fromtimestamp(written).astimezone(),
+        last_index,
+        last_term,
+        datetime.fromtimestamp(last_written).astimezone(),
         others,
     )
 
 
-def check_others(found: Sequence[Found]) -> None:
-    """Refuse while another member runs: both would go on, each without the other's writes."""
-    for name, address in {item for each in found for item in each.others.items()}:
+def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:
+    """Refuse while another member answers: both would continue, each without the other's writes."""
+    for name, address in {item for each in surviving for item in each.others.items()}:
         with requests.Session() as session:
             session.trust_env = False
             try:
-                session.get(f"{address}/raft/v1/health/live", timeout=ANSWER_S)
+                session.get(f"{address}/raft/v1/health/live", timeout=PROBE_TIMEOUT_S)
             except requests.RequestException:
                 continue
         raise CommandRefused(
             gettext(
-                "Node %(name)s answers at %(address)s, so it is not gone. If a majority can be started again, do that. "
-                "If not, stop the raftnode of %(name)s for good; it can join later, with an empty DATA_DIR."
+                "Node %(name)s answers at %(address)s, so it is not gone. If a majority can be "
+                "started again, do that. If not, stop the raftnode of %(name)s for good; it can "
+                "join later, with an empty DATA_DIR."
             )
             % {"name": name, "address": address}
         )
 
 
 @contextmanager
-def stopped_node() -> Iterator[None]:
-    """While the block lasts, no raftnode of this machine runs."""
+def node_stopped() -> Iterator[None]:
+    """Lock the data directory so that no raftnode can start. Refuse if one is running."""
     lock = DataDirLock(get_settings().data_dir)
     try:
         lock.acquire()
     except StartRefused as refusal:
         raise CommandRefused(
             gettext(
-                "Nothing was changed, since the raftnode of this machine is running (or another raftctl recover "
-                "is). Look whether the cluster has a leader: manage.py raftctl status. If it has one, there is "
-                "nothing to recover. If most machines are gone for good, stop the raftnode and run this command "
-                "again."
+                "Nothing was changed, since the raftnode of this machine is running (or another "
+                "raftctl recover is). Look whether the cluster has a leader: manage.py raftctl "
+                "status. If it has one, there is nothing to recover. If most machines are gone "
+                "for good, stop the raftnode and run this command again."
             )
         ) from refusal
     try:
@@ -143,22 +145,27 @@ def stopped_node() -> Iterator[None]:
         lock.release()
 
 
-def recover(found: Found) -> Path | None:
-    """Make this machine a cluster of one for this database; where the old log is, if there was one."""
-    settings, group = get_settings(), group_of(found.alias)
+def recover(surviving: SurvivingState) -> Path | None:
+    """Make this machine a cluster of one for a database.
+
+    Return the folder to which the old log was moved, or None if there was no log.
+    """
+    settings, group = get_settings(), group_of(surviving.alias)
     try:
-        _apply_rest(settings.group_dir(group), found.database)
-        return _begin_anew(settings, group, found.database)
+        _apply_whole_log(settings.group_dir(group), surviving.database)
+        return _start_new_cluster(settings, group, surviving.database)
     except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
         raise CommandRefused(
             gettext(
-                "%(path)s could not be recovered: %(error)s. Nothing is lost; mend that and run the command again."
+                "%(path)s could not be recovered: %(error)s. Nothing is lost; mend that and run "
+                "the command again."
             )
-            % {"path": found.database, "error": f"{error}".rstrip(".")}
+            % {"path": surviving.database, "error": f"{error}".rstrip(".")}
         ) from error
 
 
-def _read(database: Path, node_id: str) -> tuple[AppliedState, dict[str, str]]:
+def _read_database(database: Path, node_id: str) -> tuple[AppliedState, dict[str, str]]:
+    """Return the applied state of the database, and the other members' addresses by name."""
     state = None
     try:
         if database.exists():
@@ -172,8 +179,8 @@ def _read(database: Path, node_id: str) -> tuple[AppliedState, dict[str, str]]:
     if state is None or not state.cluster_id:
         raise CommandRefused(
             gettext(
-                "%(path)s is no database of a cluster. To begin a cluster with an ordinary file: manage.py raftctl "
-                "adopt FILE."
+                "%(path)s is no database of a cluster. To begin a cluster with an ordinary file: "
+                "manage.py raftctl adopt FILE."
             )
             % {"path": database}
         )
@@ -194,11 +201,11 @@ def _open_log(folder: Path) -> WriteAheadLog:
         ) from error
 
 
-def _apply_rest(group_dir: Path, database: Path) -> None:
-    """Bring all that the log holds into the database.
+def _apply_whole_log(group_dir: Path, database: Path) -> None:
+    """Apply all entries of the log to the database, even those that may not have been committed.
 
-    What the others had not confirmed is part of it: this machine cannot tell that any more, and a write that was
-    acknowledged may be among it.
+    This machine can no longer tell which entries were committed, and any of them may be a write
+    that was acknowledged.
     """
     if not (group_dir / "log").exists():
         return
@@ -209,35 +216,39 @@ def _apply_rest(group_dir: Path, database: Path) -> None:
         apply_log(applier, log, log.last_index)
 
 
-def _begin_anew(settings: Settings, group: str, database: Path) -> Path | None:
-    """A new log behind what the database shows, for a cluster of one; where the old one is now."""
+def _start_new_cluster(settings: Settings, group: str, database: Path) -> Path | None:
+    """Replace the group's folder by one for a cluster of one, and return where the old one is now.
+
+    The new log begins after the database's applied index.
+    """
     group_dir = settings.group_dir(group)
-    new = group_dir.with_name(f"{group}.new")
-    shutil.rmtree(new, ignore_errors=True)
+    new_dir = group_dir.with_name(f"{group}.new")
+    shutil.rmtree(new_dir, ignore_errors=True)
     identity = with_cluster(
-        open_identity(new, group=group, node_id=settings.node_id), os.urandom(CLUSTER_ID_BYTES)
+        open_identity(new_dir, group=group, node_id=settings.node_id), os.urandom(CLUSTER_ID_BYTES)
     )
-    write_identity(new, identity)
-    with closing(open_database(database, timeout_s=LOCK_S)) as live:
+    write_identity(new_dir, identity)
+    with closing(open_database(database, timeout_s=BUSY_TIMEOUT_S)) as live:
         state = read_state(live)
         assert state is not None
-        with closing(_open_log(new / "log")) as log:
+        with closing(_open_log(new_dir / "log")) as log:
             members = Membership(voters=frozenset({settings.node_id}))
             base = SnapshotMeta(state.applied_index, state.applied_term, state.time_ms, members)
             align(log, base)
-        _name_cluster(live, identity, settings)
-    # Between the two the node has no folder: it refuses to start, and this command goes on from there.
-    left = None
+        _write_cluster_id(live, identity, settings)
+    # Between the two renames the node has no folder. If the command dies there, the raftnode
+    # refuses to start, and the next run of the command finishes the recovery.
+    old_dir = None
     if group_dir.exists():
-        left = group_dir.with_name(f"{group}.before-{identity.cluster_id.hex()[:8]}")
-        group_dir.rename(left)
-    new.rename(group_dir)
+        old_dir = group_dir.with_name(f"{group}.before-{identity.cluster_id.hex()[:8]}")
+        group_dir.rename(old_dir)
+    new_dir.rename(group_dir)
     sync_folder(settings.data_dir)
-    return left
+    return old_dir
 
 
-def _name_cluster(live: sqlite3.Connection, identity: Identity, settings: Settings) -> None:
-    """Have the database belong to the new cluster, with this machine as its only member."""
+def _write_cluster_id(live: sqlite3.Connection, identity: Identity, settings: Settings) -> None:
+    """Record the new cluster id in the database, with this machine as the only member."""
     live.execute("PRAGMA synchronous = FULL")
     live.execute("BEGIN IMMEDIATE")
     live.execute(f"UPDATE main.{STATE} SET cluster_id = ?", (identity.cluster_id,))

@@ -1,17 +1,22 @@
-"""Makes an ordinary SQLite file the state of a running cluster.
+"""`raftctl restore` and `adopt`: replaces the database of a running cluster by a SQLite file.
 
-The file goes to the members first.  Once a majority has it on disk, one entry names it, and each node
-makes it its database at that place in the log.  A member that was away then takes a copy of another's database.
+1. `begin_restore` makes sure that no other restore runs on this machine.
+2. `PendingRestore.prepare` copies the file and makes it replicable (see `adopt.py`).
+3. `PendingRestore.send` uploads it to the members, until a majority of the voters has it on disk.
+4. `PendingRestore.commit` proposes one entry that names the file by its digest. Each node replaces
+   its database by the file when it applies that entry.
+
+A member that did not receive the file copies another member's database instead.
 """
 
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import os
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from django.db import connections
 from django.utils.translation import gettext
 
 from raftdjango.applier import remove_database
@@ -22,44 +27,46 @@ from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.snapshots.uploaded import keep
 from raftdjango.node.transport.copy_client import Lines
-from raftdjango.ops import status as cluster_status
-from raftdjango.ops.members import CommandRefused, settled
-from raftdjango.ops.parallel import at_once
-from raftdjango.ops.prepare_file import PIECE_BYTES, bring, seal
+from raftdjango.ops.adopt import prepare_file
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.local_node import node_client
+from raftdjango.ops.parallel import map_in_threads
+from raftdjango.ops.status import get_status, wait_for_leader
 from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    Progress = Callable[[int, int], None]
+    ProgressCallback = Callable[[int, int], None]
 
+CHUNK_BYTES = 1024 * 1024
 KEPT_MS = 24 * 3600 * 1000
-"""Cluster time for which members keep a file that no entry has named yet."""
-APPLY_S = 600.0
-"""For the entry, and for this machine to have swapped."""
+"""For how long, in cluster time, members keep an uploaded file that no entry has named yet."""
+APPLY_TIMEOUT_S = 600.0
+"""How long to wait until the entry is committed and this machine has replaced its database."""
 
 
-class Member(NamedTuple):
-    """Of the cluster, as far as a file for it matters."""
+class Recipient(NamedTuple):
+    """A member of the cluster that has to receive the file."""
 
     name: str
     address: str
     voter: bool
 
 
-class Incoming:
-    """A file on its way; one at a time on each machine."""
+class PendingRestore:
+    """One restore in progress. The caller runs `prepare`, `send` and `commit`, in this order."""
 
     def __init__(self, alias: str, path: Path, timeout_s: float) -> None:
         self._alias = alias
         self._timeout_s = timeout_s
         self.path = path
-        """As the cluster will have it: for a preview."""
+        """The prepared file, which the caller may read for a preview until `send`."""
 
-    def prepare(self, source: Path, progress: Progress) -> None:
-        """Copy the file and make it replicable; raises `CommandRefused` with all that stands against it."""
-        settled(self._alias, timeout_s=self._timeout_s, level=RESTORE_LEVEL)
+    def prepare(self, source: Path, progress: ProgressCallback) -> None:
+        """Make a replicable copy of `source`, or raise `CommandRefused` with all obstacles."""
+        wait_for_leader(self._alias, timeout_s=self._timeout_s, level=RESTORE_LEVEL)
         if source.exists() and source.samefile(database_path(self._alias)):
             raise CommandRefused(
                 gettext(
@@ -67,47 +74,53 @@ class Incoming:
                 )
                 % {"path": source}
             )
-        bring(source, self.path, self._alias, progress)
+        prepare_file(source, self.path, self._alias, progress)
 
-    def send(self, sealing: Progress, sending: Progress) -> tuple[bytes, list[str]]:
-        """Have a majority keep the file.  Its digest, and what is the matter with members that do not."""
-        digest = seal(self.path, sealing)
-        status = cluster_status.ask(self._alias, timeout_s=self._timeout_s)
+    def send(self, on_read: ProgressCallback, on_sent: ProgressCallback) -> tuple[bytes, list[str]]:
+        """Upload the file to the other members, and refuse unless a majority of the voters has it.
+
+        Return the file's digest, and a message for each member that did not receive it.
+        """
+        digest = _sync_and_digest(self.path, on_read)
+        status = get_status(self._alias, timeout_s=self._timeout_s)
         members = [
-            Member(row["id"], row["address"], row["voter"])
+            Recipient(row["id"], row["address"], row["voter"])
             for row in status["members"]
             if row["wanted"] != "leaving"
         ]
-        until_ms = connections[self._alias].replication.client.cluster_time_ms() + KEPT_MS  # type: ignore[attr-defined]
+        until_ms = node_client(self._alias).cluster_time_ms() + KEPT_MS
         others = [member for member in members if member.name != status["node"]]
-        troubles = Sending(self._alias, self.path, digest, until_ms).send(others, sending)
-        lacking = sum(member.voter and member.name in troubles for member in others)
+        errors = FileUpload(self._alias, self.path, digest, until_ms).send(others, on_sent)
+        voters_without_file = sum(member.voter and member.name in errors for member in others)
         voters = sum(member.voter for member in members)
-        told = [f"{name}: {why}" for name, why in troubles.items()]
-        if 2 * (voters - lacking) <= voters:
+        failures = [f"{name}: {why}" for name, why in errors.items()]
+        if 2 * (voters - voters_without_file) <= voters:
             raise CommandRefused(
                 gettext(
-                    "Nothing was changed, since too few members have received the file. Mend this, and run the "
-                    "command again:\n%(troubles)s"
+                    "Nothing was changed, since too few members have received the file. Mend "
+                    "this, and run the command again:\n%(troubles)s"
                 )
-                % {"troubles": "\n".join(f"  * {each}" for each in told)}
+                % {"troubles": "\n".join(f"  * {each}" for each in failures)}
             )
         keep(self.path, digest, until_ms)
-        return digest, told
+        return digest, failures
 
     def commit(self, digest: bytes) -> int:
-        """Have every node swap; the log index at which they do.  Returns once this machine has."""
-        client = connections[self._alias].replication.client  # type: ignore[attr-defined]
+        """Propose the entry that replaces the database, and return its log index.
+
+        This returns once this machine has applied the entry.
+        """
+        client = node_client(self._alias)
         proposal_id = proposal_ids.next()
-        expires_at_ms = client.cluster_time_ms() + int(2000 * APPLY_S)
+        expires_at_ms = client.cluster_time_ms() + int(2000 * APPLY_TIMEOUT_S)
         command = encode_command(Command(proposal_id, expires_at_ms, Restore(digest)))
         try:
-            outcome = client.propose(proposal_id, command, timeout_s=APPLY_S)
+            outcome = client.propose(proposal_id, command, timeout_s=APPLY_TIMEOUT_S)
         except CommitUncertain as uncertain:
             raise CommandRefused(
                 gettext(
-                    "It is not known yet whether the file replaces the database: %(error)s See whether this machine "
-                    "still applies it: manage.py raftctl status."
+                    "It is not known yet whether the file replaces the database: %(error)s See "
+                    "whether this machine still applies it: manage.py raftctl status."
                 )
                 % {"error": uncertain}
             ) from uncertain
@@ -116,11 +129,11 @@ class Incoming:
 
 
 @contextmanager
-def incoming(alias: str, *, timeout_s: float) -> Iterator[Incoming]:
-    """The one file that this machine brings into the cluster now; what is left of it goes at the end."""
+def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
+    """Take this machine's lock for restores, and delete the prepared file when the context ends."""
     folder = get_settings().group_dir(group_of(alias)) / "given"
-    # Without a raftnode there is no cluster to bring it to.
-    cluster_status.ask(alias, timeout_s=timeout_s)
+    # Raises `Unreachable` before any work is done if no raftnode is running.
+    get_status(alias, timeout_s=timeout_s)
     folder.mkdir(mode=0o700, exist_ok=True)
     path = folder / "prepared"
     descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -134,15 +147,15 @@ def incoming(alias: str, *, timeout_s: float) -> Iterator[Incoming]:
                 )
             ) from error
         try:
-            yield Incoming(alias, path, timeout_s)
+            yield PendingRestore(alias, path, timeout_s)
         finally:
             remove_database(path)
     finally:
         os.close(descriptor)
 
 
-class Sending:
-    """One file, to several members at once."""
+class FileUpload:
+    """The upload of one file to several members at the same time."""
 
     def __init__(self, alias: str, path: Path, digest: bytes, until_ms: int) -> None:
         self._lines = Lines(get_settings(), group_of(alias))
@@ -153,20 +166,20 @@ class Sending:
         self._size = path.stat().st_size
         self._sent: dict[str, int] = {}
 
-    def send(self, members: list[Member], progress: Progress) -> dict[str, str]:
-        """Why members do not have it, by name; those that have it are left out."""
+    def send(self, members: list[Recipient], progress: ProgressCallback) -> dict[str, str]:
+        """Upload the file, and return the errors of the members that lack it, by name."""
 
-        def one(member: Member) -> str:
+        def try_to_send(member: Recipient) -> str:
             try:
                 self._send(member, progress)
             except OSError as error:
                 return str(error)
             return ""
 
-        said = at_once(one, members)
-        return {member.name: why for member, why in zip(members, said, strict=True) if why}
+        errors = map_in_threads(try_to_send, members)
+        return {member.name: why for member, why in zip(members, errors, strict=True) if why}
 
-    def _send(self, member: Member, progress: Progress) -> None:
+    def _send(self, member: Recipient, progress: ProgressCallback) -> None:
         offset = 0
         with (
             closing(self._lines.to(member.name, [member.address])) as line,
@@ -179,11 +192,23 @@ class Sending:
                     digest=self._digest,
                     size=self._size,
                     offset=offset,
-                    data=file.read(PIECE_BYTES),
+                    data=file.read(CHUNK_BYTES),
                     until_ms=self._until_ms,
                 )
-                # How much is there: less than was sent if the node was started anew.
+                # The member answers how many bytes it has. After a restart that is less than was
+                # sent.
                 offset = line.ask(part).offset
                 self._sent[member.name] = offset
                 progress(min(self._sent.values()), self._size)
         del self._sent[member.name]
+
+
+def _sync_and_digest(path: Path, progress: ProgressCallback) -> bytes:
+    """Sync a file to disk, and return its SHA-256 digest."""
+    digest, size = hashlib.sha256(), path.stat().st_size
+    with path.open("r+b") as file:
+        while data := file.read(CHUNK_BYTES):
+            digest.update(data)
+            progress(file.tell(), size)
+        os.fsync(file.fileno())
+    return digest.digest()

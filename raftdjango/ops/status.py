@@ -1,17 +1,18 @@
-"""Turns a raftnode's status into what `raftctl` and the admin show.
+"""`raftctl status`: fetches the status from this machine's raftnode, and judges each member's
+health.
 
-It asks this machine's raftnode for the status, and the others only whether they are ready.
+The admin page shows the same facts. The other members are only asked whether they are ready.
 """
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 import requests
-from django.db import connections
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
@@ -19,25 +20,27 @@ from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
 from raftdjango.file_permissions import RUN_AS_ONE
 from raftdjango.node.data_dir import why_it_ended
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.local_node import node_client
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from django.utils.functional import _StrPromise
 
-    from raftdjango.client import NodeClient
 
+POLL_S = 0.1
 START_COMMAND = "manage.py raftnode"
 LAG_ENTRIES_MAX = 1000
-"""A member that lacks more entries than these is shown as behind."""
+"""A member that lacks more entries than this is shown as behind."""
 
 
 class Unreachable(Exception):
-    """This machine's raftnode gave no status; the message says what to do."""
+    """This machine's raftnode gave no status. The message says what to do."""
 
 
 class Health(Enum):
-    """State of one member.  Values are used in style sheets; `label` is for people."""
+    """The health of one member. The admin's style sheet uses the values in class names."""
 
     GOOD = "good"
     BEHIND = "behind"
@@ -48,7 +51,7 @@ class Health(Enum):
 
     @property
     def label(self) -> _StrPromise:
-        """For people."""
+        """The translated text that operators see."""
         return _LABELS[self]
 
 
@@ -63,8 +66,8 @@ _LABELS = {
 
 
 @dataclass(frozen=True)
-class Member:
-    """One member as the asked node sees it."""
+class MemberStatus:
+    """One member as this machine's raftnode sees it."""
 
     id: str
     address: str
@@ -73,24 +76,25 @@ class Member:
     lag: int | None
     last_contact_ms: int | None
     here: bool
+    """Whether the member is this machine."""
     health: Health
 
 
-def ask(alias: str, *, timeout_s: float) -> dict[str, Any]:
-    """This machine's raftnode's status; raises `Unreachable`."""
+def get_status(alias: str, *, timeout_s: float) -> dict[str, Any]:
+    """Return the status of this machine's raftnode, or raise `Unreachable`."""
     try:
-        return _client(alias).status(timeout_s=timeout_s)
+        return node_client(alias).status(timeout_s=timeout_s)
     except (ReplicationError, OSError) as error:
-        raise Unreachable(_explained(error)) from error
+        raise Unreachable(_why_unreachable(error)) from error
 
 
-def _explained(error: Exception) -> str:
-    """Why there is no status, and what to try next."""
+def _why_unreachable(error: Exception) -> str:
+    """Return a message that says why there is no status, and what to try next."""
     start = gettext("Start it with: %(command)s.") % {"command": START_COMMAND}
     if why := why_it_ended(get_settings().data_dir):
         text = gettext("The raftnode of this machine had to end: %(why)s") % {"why": why}
         return text if START_COMMAND in why else f"{text} {start}"
-    # The client's errors are those of a write, which this was not.
+    # The client words its errors for a write, and this request was none.
     reason = str(error).removeprefix("Nothing was written: ").rstrip(".")
     text = gettext("The raftnode of this machine gives no status: %(reason)s.") % {"reason": reason}
     if START_COMMAND not in reason and RUN_AS_ONE not in reason:
@@ -98,46 +102,79 @@ def _explained(error: Exception) -> str:
     return text
 
 
-def _client(alias: str) -> NodeClient:
-    """The client that this thread's connection commits through; most often it is connected."""
-    client: NodeClient = connections[alias].replication.client  # type: ignore[attr-defined]
-    return client
+def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> dict[str, Any]:
+    """Return the status once there is a leader and the cluster works at `level` or higher.
 
-
-def members(status: Mapping[str, Any]) -> list[Member]:
-    """The members in the order the node gave, judged."""
-    silent_ms = 2 * get_settings().election_timeout_ms
-    return [_member(status, row, silent_ms) for row in status.get("members") or ()]
-
-
-def troubles(listed: Sequence[Member], *, timeout_s: float) -> dict[str, str]:
-    """Why other members are not ready, by id, in their own words; of those that are, none.
-
-    The leader knows what they have in their logs, and not whether they can apply it.  That they are silent it
-    knows, too; where there is no leader, it is told here.
+    A new cluster takes a few seconds to raise its level. After `timeout_s`, raise `CommandRefused`.
     """
-    others = [member for member in listed if not member.here and member.address]
+    deadline = time.monotonic() + timeout_s
+    while True:
+        status = get_status(alias, timeout_s=timeout_s)
+        if status["leader"] is not None and status["level"] >= level:
+            return status
+        if time.monotonic() > deadline:
+            break
+        time.sleep(POLL_S)
+    if status["leader"] is None and status["cluster_id"]:
+        raise CommandRefused(
+            gettext(
+                "No leader is known, so most likely no majority of the members can be reached, "
+                "and nothing can be changed. See which ones have to be started: manage.py "
+                "raftctl status."
+            )
+        )
+    if not status["cluster_id"]:
+        raise CommandRefused(
+            gettext("Nothing was changed, since this machine is in no cluster yet: %(reason)s.")
+            % {"reason": status["not_ready_reason"]}
+        )
+    raise CommandRefused(
+        gettext(
+            "The members work at level %(level)d, and this command needs level %(needed)d. "
+            "Install the newest release on all members, start them all, and try again after a "
+            "few seconds."
+        )
+        % {"level": status["level"], "needed": level}
+    )
+
+
+def member_statuses(status: Mapping[str, Any]) -> list[MemberStatus]:
+    """Return the members, each with its health, in the order in which the status lists them."""
+    silent_ms = 2 * get_settings().election_timeout_ms
+    return [_member_status(status, row, silent_ms) for row in status.get("members") or ()]
+
+
+def not_ready_reasons(members: Sequence[MemberStatus], *, timeout_s: float) -> dict[str, str]:
+    """Ask the other members whether they are ready, and return the reasons of those that are not,
+    by id.
+
+    The leader knows what a member has in its log, but not whether the member can apply it. A member
+    that does not answer is listed only if its health is unknown; otherwise its health shows that.
+    """
+    others = [member for member in members if not member.here and member.address]
     with ThreadPoolExecutor(max(len(others), 1)) as pool:
-        said = pool.map(lambda member: _trouble(member, timeout_s), others)
-        return {member.id: why for member, why in zip(others, said, strict=True) if why}
+        reasons = pool.map(lambda member: _not_ready_reason(member, timeout_s), others)
+        return {member.id: why for member, why in zip(others, reasons, strict=True) if why}
 
 
-def _trouble(member: Member, timeout_s: float) -> str:
+def _not_ready_reason(member: MemberStatus, timeout_s: float) -> str:
     with requests.Session() as session:
-        session.trust_env = False  # Nodes are not behind the proxy to the world.
+        session.trust_env = False  # Ignore HTTP_PROXY, which is meant for the internet.
         try:
-            answer = session.get(f"{member.address}/raft/v1/health/ready", timeout=timeout_s)
-            return "" if answer.ok else str(answer.json()["detail"])
+            response = session.get(f"{member.address}/raft/v1/health/ready", timeout=timeout_s)
+            return "" if response.ok else str(response.json()["detail"])
         except (requests.ConnectionError, requests.Timeout):
-            is_news = member.health is Health.UNKNOWN
-            return gettext("its raftnode does not answer") if is_news else ""
+            not_shown_yet = member.health is Health.UNKNOWN
+            return gettext("its raftnode does not answer") if not_shown_yet else ""
         except (requests.RequestException, LookupError, TypeError):
             return ""
 
 
-def _member(status: Mapping[str, Any], row: Mapping[str, Any], silent_ms: int) -> Member:
+def _member_status(
+    status: Mapping[str, Any], row: Mapping[str, Any], silent_ms: int
+) -> MemberStatus:
     here = row.get("id") == status.get("node")
-    return Member(
+    return MemberStatus(
         id=str(row.get("id")),
         address=str(row.get("address") or ""),
         role=role_name(row.get("role")),
@@ -145,12 +182,12 @@ def _member(status: Mapping[str, Any], row: Mapping[str, Any], silent_ms: int) -
         lag=row.get("lag"),
         last_contact_ms=row.get("last_contact_ms"),
         here=here,
-        health=_own_health(status) if here else _health(status, row, silent_ms),
+        health=_own_health(status) if here else _peer_health(status, row, silent_ms),
     )
 
 
 def role_name(role: str | None) -> str:
-    """For people."""
+    """Return a role as operators see it, with hyphens for underscores."""
     return (role or "").replace("_", "-")
 
 
@@ -161,49 +198,54 @@ def _own_health(status: Mapping[str, Any]) -> Health:
     return Health.BEHIND if behind > LAG_ENTRIES_MAX else Health.GOOD
 
 
-def _health(status: Mapping[str, Any], row: Mapping[str, Any], silent_ms: int) -> Health:
-    contact, lag, told = row.get("last_contact_ms"), row.get("lag"), told_ms(status)
+def _peer_health(status: Mapping[str, Any], row: Mapping[str, Any], silent_ms: int) -> Health:
+    contact, lag, age = row.get("last_contact_ms"), row.get("lag"), _report_age_ms(status)
     if contact is None:
         # Only a leader hears from all members, and a new one has heard from none yet.
-        return Health.UNKNOWN if told is None else Health.UNHEARD
-    # That the leader's word is a little old makes no member silent; the leader was heard first-hand.
-    if contact - (0 if row.get("role") == "leader" else told or 0) > silent_ms:
+        return Health.UNKNOWN if age is None else Health.UNHEARD
+    # A follower knows of the other followers only from the leader's last report, and the age of
+    # that report must not make them look silent. It hears from the leader directly.
+    if contact - (0 if row.get("role") == "leader" else age or 0) > silent_ms:
         return Health.SILENT
     if lag is not None and lag > LAG_ENTRIES_MAX:
         return Health.BEHIND
     return Health.GOOD
 
 
-def held_up(members: Sequence[str]) -> str:
-    """Why the log is long: `log_held_up_by` for people."""
+def long_log_warning(members: Sequence[str]) -> str:
+    """Return the warning that these members (`log_held_up_by`) hold up the log's compaction."""
     return gettext("The log is long, since part of it is kept for %(members)s to catch up.") % {
         "members": ", ".join(members)
     }
 
 
-def told_ms(status: Mapping[str, Any]) -> int | None:
-    """How old the leader's word on the members is; 0 where the leader was asked, None without any."""
-    told: int | None = status.get("members_told_ms")
-    return told
+def _report_age_ms(status: Mapping[str, Any]) -> int | None:
+    """Return the age of the leader's report on the members: 0 on the leader, None without one."""
+    age_ms: int | None = status.get("members_told_ms")
+    return age_ms
 
 
-def reported_by(status: Mapping[str, Any]) -> str:
-    """From whom a follower knows what it shows of the others, and how old that is; empty for a leader."""
-    leader, told = status.get("leader"), ago(told_ms(status))
+def source_note(status: Mapping[str, Any]) -> str:
+    """Return a note on which leader reported the members' state to this follower, and when.
+
+    The note is empty on the leader, and while there is no leader.
+    """
+    leader, age = status.get("leader"), ago(_report_age_ms(status))
     if leader in {None, status.get("node")}:
         return ""
-    if not told:
+    if not age:
         return gettext(
-            "Only the leader knows the state of the other nodes, and %(leader)s has not reported it yet."
+            "Only the leader knows the state of the other nodes, and %(leader)s has not reported "
+            "it yet."
         ) % {"leader": leader}
-    return gettext("This is what the leader, %(leader)s, reported of the other nodes %(told)s.") % {
+    return gettext("This is what the leader, %(leader)s, reported of the other nodes %(ago)s.") % {
         "leader": leader,
-        "told": told,
+        "ago": age,
     }
 
 
 def ago(milliseconds: int | None) -> str:
-    """`last_contact_ms` for people; empty where it is not known."""
+    """Return an age as text such as "4 seconds ago", or an empty string for None."""
     if milliseconds is None:
         return ""
     if milliseconds < 1000:
@@ -215,3 +257,7 @@ def ago(milliseconds: int | None) -> str:
         }
     minutes = seconds // 60
     return ngettext("%(count)d minute ago", "%(count)d minutes ago", minutes) % {"count": minutes}
+
+
+ask = get_status
+members = member_statuses

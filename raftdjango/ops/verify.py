@@ -1,4 +1,8 @@
-"""Compares the members' databases at one log index, and has one take another's copy."""
+"""`raftctl verify`: compares the databases of all members as of one log index.
+
+One entry makes each member compute the digests of its tables when it applies that entry.
+`compare_members` then collects the digests.
+"""
 
 from __future__ import annotations
 
@@ -6,47 +10,38 @@ import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db import connections
-from django.utils.translation import gettext
-
-from raftdjango.backends.sqlite3.commit import propose_body, raise_verdict
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Compare
 from raftdjango.node.transport.copy_client import Lines
 from raftdjango.node.verify.compare import ask_digests, odd_tables
-from raftdjango.ops import status as cluster_status
-from raftdjango.ops.members import CommandRefused, settled
-from raftdjango.ops.parallel import at_once
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.ops.local_node import propose
+from raftdjango.ops.parallel import map_in_threads
+from raftdjango.ops.status import get_status, wait_for_leader
 
 if TYPE_CHECKING:
     from raftdjango.node.verify.compare import Digests
 
-LOOK_S = 0.3
 
-
-class Verdict(NamedTuple):
-    """On one member's database."""
+class MemberComparison(NamedTuple):
+    """The result of a comparison for one member."""
 
     node: str
-    odd: list[str]
-    """Tables in which it differs from most."""
-    trouble: str
-    """Why nothing is known of it."""
+    differing_tables: list[str]
+    """The tables in which the member differs from the majority."""
+    error: str
+    """The reason why the member could not be compared, or an empty string."""
 
 
 def begin_verify(alias: str, *, timeout_s: float) -> int:
-    """Have all members compare their databases as of the log index that is returned."""
-    settled(alias, timeout_s=timeout_s, level=RESTORE_LEVEL)
-    outcome = propose_body(connections[alias].replication, Compare())  # type: ignore[attr-defined]
-    raise_verdict(outcome)
-    return int(outcome.log_index)
+    """Propose the entry at which all members compare their databases, and return its log index."""
+    wait_for_leader(alias, timeout_s=timeout_s, level=RESTORE_LEVEL)
+    return propose(alias, Compare())
 
 
-def verify(alias: str, *, timeout_s: float) -> tuple[int, list[Verdict]]:
-    """The log index at which all were compared, and what has come of it."""
+def compare_members(alias: str, *, timeout_s: float) -> tuple[int, list[MemberComparison]]:
+    """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)
-    status = cluster_status.ask(alias, timeout_s=timeout_s)
+    status = get_status(alias, timeout_s=timeout_s)
     lines = Lines(get_settings(), group_of(alias))
 
     def ask(member: dict[str, Any]) -> Digests | str:
@@ -57,53 +52,19 @@ def verify(alias: str, *, timeout_s: float) -> tuple[int, list[Verdict]]:
             return str(error)
 
     members = status["members"]
-    said = at_once(ask, members)
-    found = []
-    for place, (member, digests) in enumerate(zip(members, said, strict=True)):
+    responses = map_in_threads(ask, members)
+    comparisons = []
+    for position, (member, digests) in enumerate(zip(members, responses, strict=True)):
         if isinstance(digests, str):
-            found.append(Verdict(member["id"], [], digests))
+            comparisons.append(MemberComparison(member["id"], [], digests))
             continue
-        others = [each for at, each in enumerate(said) if at != place and not isinstance(each, str)]
-        # Of two that differ either may be right: both are named.
-        found.append(Verdict(member["id"], odd_tables(digests, others, suspect=True), ""))
-    return index, found
-
-
-def begin_resync(alias: str, *, timeout_s: float) -> None:
-    """Have this machine's raftnode take another member's copy."""
-    settings = get_settings()
-    cluster_status.ask(alias, timeout_s=timeout_s)
-    try:
-        with closing(Lines(settings, group_of(alias)).to(settings.node_id, [])) as line:
-            line.ask(CopyPart(resync=True))
-    except OSError as error:
-        raise CommandRefused(
-            gettext("This machine's raftnode cannot copy another member's database: %(error)s.")
-            % {"error": error}
-        ) from error
-
-
-def resync(alias: str, *, timeout_s: float, patience_s: float) -> int:
-    """As above; the index that it shows once it serves again."""
-    begin_resync(alias, timeout_s=timeout_s)
-    deadline = time.monotonic() + patience_s
-    reason = ""
-    while time.monotonic() < deadline:
-        time.sleep(LOOK_S)
-        try:
-            status = cluster_status.ask(alias, timeout_s=timeout_s)
-        except cluster_status.Unreachable:
-            continue  # It is being opened anew.
-        if status["ready"]:
-            if status.get("from_copy", True):
-                return int(status["applied_index"])
-            # The raftnode was restarted, and has forgotten.
-            begin_resync(alias, timeout_s=timeout_s)
-        reason = status["not_ready_reason"]
-    raise CommandRefused(
-        gettext(
-            "This machine is still copying the database: %(reason)s. See how it goes on: manage.py raftctl "
-            "status."
+        others = [
+            each
+            for at, each in enumerate(responses)
+            if at != position and not isinstance(each, str)
+        ]
+        # Without a majority any member may be the wrong one, so `suspect` reports them all.
+        comparisons.append(
+            MemberComparison(member["id"], odd_tables(digests, others, suspect=True), "")
         )
-        % {"reason": reason}
-    )
+    return index, comparisons

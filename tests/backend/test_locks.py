@@ -27,7 +27,7 @@ def place(name: str = "report", lease_s: float = 15.0) -> HeldLock:
     return held
 
 
-class TestLine(TransactionTestCase):
+class TestQueue(TransactionTestCase):
     def test_one_at_a_time_and_tokens_grow(self) -> None:
         inside: list[int] = []
         tokens: list[int] = []
@@ -59,13 +59,13 @@ class TestLine(TransactionTestCase):
         with lock("report", timeout=0):
             pass
 
-    def test_a_process_that_gives_up_leaves_the_line(self) -> None:
+    def test_a_process_that_gives_up_leaves_the_queue(self) -> None:
         with lock("report"):
             with pytest.raises(LockNotAcquired), lock("report", timeout=0.1):
                 pytest.fail("two have the lock")
             assert LockPlace.objects.count() == 1
 
-    def test_a_place_that_is_not_renewed_makes_room(self) -> None:
+    def test_a_place_that_is_not_renewed_is_removed(self) -> None:
         began = time.monotonic()
         dead = place(lease_s=0.2)
         with lock("report", timeout=5) as held:
@@ -75,7 +75,7 @@ class TestLine(TransactionTestCase):
                 dead.renew()
             assert dead.lost
 
-    def test_a_place_of_another_clusters_backup_makes_room(self) -> None:
+    def test_a_place_of_another_clusters_backup_is_removed(self) -> None:
         place()
         LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
         with lock("report", timeout=0):
@@ -93,7 +93,7 @@ class TestLine(TransactionTestCase):
         second = place()
         seen = second._places().order_by("token").first()
         first.renew()
-        assert not second._removed(seen)
+        assert not second._remove_if_expired(seen)
         assert not second.is_first()
         assert first.is_first()
 

@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.ops import status as cluster_status
+from raftdjango.ops import status as status_module
 
 LEADER_STATUS: dict[str, Any] = {
     "node": "n1",
@@ -93,10 +93,10 @@ def raftnode_says(status: dict[str, Any] | None, alias: str = "default") -> Iter
 
     Writes go their usual way.
     """
-    before = cluster_status._client
+    before = status_module.node_client
 
     def client(asked: str) -> Any:
         return FakeClient(status) if asked == alias else before(asked)
 
-    with mock.patch.object(cluster_status, "_client", client):
+    with mock.patch.object(status_module, "node_client", client):
         yield

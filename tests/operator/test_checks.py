@@ -16,8 +16,7 @@ from django.db import models
 from django.test import override_settings
 from django.test.utils import isolate_apps
 
-from raftdjango import checks, conf
-from raftdjango import file_permissions as rights
+from raftdjango import checks, conf, file_permissions
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
 from tests.ops.databases import stock_database
@@ -153,15 +152,15 @@ class TestSettings:
         assert "hunter2" not in f"{messages['E003'].msg}{messages['E003'].hint}"
 
     def test_every_key_has_a_rule_and_every_rule_a_key(self) -> None:
-        from raftdjango.checks.reading import VALUES
+        from raftdjango.checks.validators import VALIDATORS
 
-        assert set(VALUES) == set(conf.KEYS)
+        assert set(VALIDATORS) == set(conf.KEYS)
 
     def test_defaults_keep_their_own_rules(self) -> None:
-        from raftdjango.checks.reading import VALUES
+        from raftdjango.checks.validators import VALIDATORS
 
-        defaults = {key: getattr(conf.Settings(), key.lower()) for key in VALUES}
-        assert [key for key, (good, _) in VALUES.items() if not good(defaults[key])] == []
+        defaults = {key: getattr(conf.Settings(), key.lower()) for key in VALIDATORS}
+        assert [key for key, (good, _) in VALIDATORS.items() if not good(defaults[key])] == []
 
     def test_rest_framework_is_missing(self, settings: Any) -> None:
         settings.INSTALLED_APPS = [a for a in settings.INSTALLED_APPS if a != "rest_framework"]
@@ -286,7 +285,7 @@ def test_a_database_that_is_closed_to_this_user(
     """Root, as which tests may run, may use every file."""
     path = tmp_path / "a.sqlite3"
     path.touch()
-    monkeypatch.setattr(rights, "_may", lambda place, needed: place != path)
+    monkeypatch.setattr(file_permissions, "_may", lambda place, needed: place != path)
     messages = found({}, {"default": replicated(NAME=path)})
     assert list(messages) == ["W022"]
     assert f"{path} is write-protected" in messages["W022"].msg

@@ -18,22 +18,22 @@ from raftdjango.models import (
     Lock,
     Member,
     Outcome,
-    ProductModel,
     ReadOnly,
     ReplicatedModel,
     State,
+    SystemTableModel,
 )
 from raftdjango.routers import ReplicatedRouter
 
-PRODUCT_MODELS: list[type[ProductModel]] = [State, Outcome, Member, Key, Lock, Change]
+SYSTEM_MODELS: list[type[SystemTableModel]] = [State, Outcome, Member, Key, Lock, Change]
 PLAIN = {"ENGINE": "django.db.backends.sqlite3", "NAME": "plain"}
 REPLICATED = {"ENGINE": "raftdjango.backends.sqlite3", "NAME": "replicated"}
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 
 
-@pytest.mark.parametrize("model", PRODUCT_MODELS)
-def test_product_models_are_read_only(model: type[ProductModel]) -> None:
+@pytest.mark.parametrize("model", SYSTEM_MODELS)
+def test_system_models_are_read_only(model: type[SystemTableModel]) -> None:
     writes: list[Any] = [
         lambda: model().save(),
         lambda: model().delete(),
@@ -48,8 +48,8 @@ def test_product_models_are_read_only(model: type[ProductModel]) -> None:
             write()
 
 
-@pytest.mark.parametrize("model", PRODUCT_MODELS)
-def test_product_models_have_no_table_of_ours_and_no_permissions(model: type[models.Model]) -> None:
+@pytest.mark.parametrize("model", SYSTEM_MODELS)
+def test_system_models_have_no_table_of_ours_and_no_permissions(model: type[models.Model]) -> None:
     assert not model._meta.managed
     assert tuple(model._meta.default_permissions) == ()
 
@@ -57,13 +57,13 @@ def test_product_models_have_no_table_of_ours_and_no_permissions(model: type[mod
 def test_models_match_the_tables_that_the_applier_makes(tmp_path: Path) -> None:
     connection = open_database(tmp_path / "db.sqlite3")
     Applier(connection).prepare()
-    for model in PRODUCT_MODELS:
+    for model in SYSTEM_MODELS:
         rows = connection.execute(f"PRAGMA table_info({model._meta.db_table})").fetchall()
         made = {name: (bool(required or key), bool(key)) for _, name, _, required, _, key in rows}
         fields = model._meta.local_fields
         assert {f.column: (not f.null, f.primary_key) for f in fields} == made, model
     tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
-    assert {name for (name,) in tables} == {model._meta.db_table for model in PRODUCT_MODELS}
+    assert {name for (name,) in tables} == {model._meta.db_table for model in SYSTEM_MODELS}
     connection.close()
 
 

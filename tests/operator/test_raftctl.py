@@ -15,22 +15,22 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
+from raftdjango.management import status_text
 from raftdjango.management.commands.raftctl import Command
-from raftdjango.management.tables import table
+from raftdjango.management.formatting import format_table
 from raftdjango.node.data_dir import DataDirLock
-from raftdjango.ops import status as cluster_status
-from raftdjango.ops.status import Health, ago, members
+from raftdjango.ops.status import Health, ago, member_statuses
 from tests.operator.fakes import FOLLOWER_STATUS, LEADER_STATUS, TOLD_STATUS, raftnode_says
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 
 
 @pytest.fixture(autouse=True)
-def troubles(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+def not_ready(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """What the other nodes say of themselves; none of these tests has any."""
-    said: dict[str, str] = {}
-    monkeypatch.setattr(cluster_status, "troubles", lambda members, timeout_s: said)
-    return said
+    reasons: dict[str, str] = {}
+    monkeypatch.setattr(status_text, "not_ready_reasons", lambda members, timeout_s: reasons)
+    return reasons
 
 
 def raftctl(*arguments: str) -> str:
@@ -52,7 +52,7 @@ def test_table_shows_all_facts() -> None:
     assert lines[1] == "asked n1, leader in term 7; leader: n1"
     assert lines[2] == "commit index 123,456, applied index 123,450"
     assert lines[3] == (
-        "log 3.0 MB from entry 100,001 on, 32.0 MB on disk with the room kept free for more"
+        "log 3.0 MB from entry 100,001 on, 32.0 MB on disk with the space reserved for more"
     )
     first, second, third = (line.split() for line in lines[-3:])
     assert first[:4] == ["*", "n1", "http://127.0.0.1:7001", "leader"]
@@ -68,7 +68,7 @@ def test_a_member_that_holds_up_the_log_is_named() -> None:
         assert "The log is long, since part of it is kept for n3" in raftctl("status")
 
 
-def test_little_room_is_told() -> None:
+def test_little_free_space_is_shown() -> None:
     with raftnode_says(LEADER_STATUS | {"disk_low": "the disk is nearly full: 9 MiB are free"}):
         assert "n1: the disk is nearly full: 9 MiB are free" in raftctl("status")
 
@@ -110,11 +110,11 @@ def test_node_that_is_not_ready_says_why() -> None:
         assert "n1 is not ready: stopped applying: disk full" in raftctl("status")
 
 
-def test_another_node_that_is_not_ready_says_why(troubles: dict[str, str]) -> None:
-    troubles["n2"] = "Group 'default': stopped applying: no such table: shop_item"
+def test_another_node_that_is_not_ready_says_why(not_ready: dict[str, str]) -> None:
+    not_ready["n2"] = "Group 'default': stopped applying: no such table: shop_item"
     with raftnode_says(LEADER_STATUS):
         lines = raftctl("status").splitlines()
-    assert f"n2 is not ready: {troubles['n2']}" in lines
+    assert f"n2 is not ready: {not_ready['n2']}" in lines
     assert lines[-2].split()[-2:] == ["not", "ready"]
     assert lines[-3].split()[-2:] == ["in", "step"]
 
@@ -144,7 +144,9 @@ def test_a_raftnode_that_had_to_end_left_the_reason(tmp_path: Path) -> None:
 
 
 def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster_status, "ask", mock.Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(
+        "raftdjango.ops.status.node_client", mock.Mock(side_effect=KeyboardInterrupt)
+    )
     with pytest.raises(CommandError, match="Nothing was changed") as caught:
         raftctl("verify")
     assert caught.value.returncode == 1
@@ -237,7 +239,7 @@ def test_shell_sees_exit_code_2(arguments: list[str], tmp_path: Path) -> None:
 class TestHealth:
     def health(self, **changes: Any) -> dict[str, Health]:
         status = {**LEADER_STATUS, **changes}
-        return {member.id: member.health for member in members(status)}
+        return {member.id: member.health for member in member_statuses(status)}
 
     def test_leader_judges_by_lag_and_contact(self) -> None:
         assert self.health() == {"n1": Health.GOOD, "n2": Health.BEHIND, "n3": Health.SILENT}
@@ -247,19 +249,19 @@ class TestHealth:
         assert self.health(members=rows)["n2"] is Health.UNHEARD
 
     def test_age_of_the_leaders_report_makes_no_member_silent(self) -> None:
-        assert {m.id: m.health for m in members(TOLD_STATUS)}["n3"] is Health.GOOD
+        assert {m.id: m.health for m in member_statuses(TOLD_STATUS)}["n3"] is Health.GOOD
 
     def test_leader_told_that_one_is_silent(self) -> None:
         rows = [dict(row) for row in TOLD_STATUS["members"]]
         for contact, health in ((None, Health.UNHEARD), (4000 + 65000, Health.SILENT)):
             rows[2]["last_contact_ms"] = contact
-            judged = {m.id: m.health for m in members({**TOLD_STATUS, "members": rows})}
+            judged = {m.id: m.health for m in member_statuses({**TOLD_STATUS, "members": rows})}
             assert judged["n3"] is health
 
     def test_leader_itself_is_heard_first_hand(self) -> None:
         rows = [dict(row) for row in TOLD_STATUS["members"]]
         rows[0]["last_contact_ms"] = 3000
-        judged = {m.id: m.health for m in members({**TOLD_STATUS, "members": rows})}
+        judged = {m.id: m.health for m in member_statuses({**TOLD_STATUS, "members": rows})}
         assert judged["n1"] is Health.SILENT
 
     def test_node_that_is_not_ready(self) -> None:
@@ -270,7 +272,7 @@ class TestHealth:
 
 
 def test_columns_line_up() -> None:
-    text = table(["node", "lag"], [["n1", "5"], ["a-long-name", "12,345"]], right={"lag"})
+    text = format_table(["node", "lag"], [["n1", "5"], ["a-long-name", "12,345"]], right={"lag"})
     assert text.splitlines() == [
         "node            lag",
         "n1                5",

@@ -12,7 +12,7 @@ from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, _Trigger, as_declared
 from raftdjango.ops import backup
 from raftdjango.ops.backup import back_up
-from raftdjango.ops.members import CommandRefused
+from raftdjango.ops.errors import CommandRefused
 from tests.ops.databases import cluster_database, rows, stock_database
 
 SQL = "CREATE TRIGGER noted AFTER UPDATE ON shop_item{} BEGIN INSERT INTO shop_code VALUES (new.name, 1); END"
@@ -98,7 +98,7 @@ def test_an_earlier_backup_stays_until_the_new_one_is_whole(
 ) -> None:
     copy = stock_database(tmp_path / "copy.sqlite3")
     before = copy.read_bytes()
-    monkeypatch.setattr(backup, "damage", lambda connection: "page 3 is never used")
+    monkeypatch.setattr(backup, "find_damage", lambda connection: "page 3 is never used")
     with pytest.raises(CommandRefused, match=r"damaged: page 3.*raftctl resync"):
         back_up(database, copy, quiet)
     assert copy.read_bytes() == before
@@ -114,7 +114,7 @@ def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
         back_up(stock_database(tmp_path / "stock"), tmp_path / "copy", quiet)
 
 
-def test_no_room_is_told_before(
+def test_too_little_free_space_is_refused_before_copying(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup, "shortage", lambda *asked: "9 MiB are free in /backup")

@@ -11,8 +11,8 @@ import pytest
 
 from raftdjango.node.errors import StartRefused
 from raftdjango.ops import recover as recovering
-from raftdjango.ops.members import CommandRefused
-from raftdjango.ops.recover import look, recover, stopped_node
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.recover import node_stopped, read_surviving_state, recover
 from tests.node.nodes import GROUP, Cluster, make_table
 from tests.node.test_compaction import Notes
 
@@ -35,8 +35,8 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 
 
 def run() -> Path | None:
-    with stopped_node():
-        return recover(look(GROUP))
+    with node_stopped():
+        return recover(read_surviving_state(GROUP))
 
 
 def assert_goes_on(cluster: Cluster) -> None:
@@ -65,7 +65,7 @@ def test_ended_in_the_middle_it_is_finished_by_the_next_run(
 
     with monkeypatch.context() as patch:
         if step == 0:
-            patch.setattr(recovering, "_name_cluster", end)
+            patch.setattr(recovering, "_write_cluster_id", end)
         elif step < 3:
             patch.setattr(Path, "rename", rename)
         else:
@@ -84,9 +84,9 @@ def test_what_the_log_alone_holds_comes_too(cluster: Cluster, tmp_path: Path) ->
     for path in cluster.folder.glob("n1.db*"):
         path.unlink()
     with pytest.raises(CommandRefused, match="no database of a cluster"):
-        look(GROUP)
+        read_surviving_state(GROUP)
     shutil.copy(cluster.database("n2"), cluster.database("n1"))
-    found = look(GROUP)
+    found = read_surviving_state(GROUP)
     assert found.last_index >= found.applied_index
     assert found.last_term > 0
     assert set(found.others) == {"n2", "n3"}

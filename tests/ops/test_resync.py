@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from unittest import mock
 
-from raftdjango.ops import verify
+from raftdjango.ops import resync
 
 
 def test_a_raftnode_that_was_restarted_meanwhile_is_asked_again(monkeypatch):
     restarted = {"ready": True, "from_copy": False, "applied_index": 1, "not_ready_reason": ""}
     copied = restarted | {"from_copy": True, "applied_index": 2}
-    monkeypatch.setattr(verify.cluster_status, "ask", mock.Mock(side_effect=[restarted, copied]))
-    monkeypatch.setattr(verify, "begin_resync", begin := mock.Mock())
-    assert verify.resync("default", timeout_s=1, patience_s=60) == 2
+    monkeypatch.setattr(resync, "get_status", mock.Mock(side_effect=[restarted, copied]))
+    monkeypatch.setattr(resync, "begin_resync", begin := mock.Mock())
+    assert resync.resync("default", timeout_s=1, copy_timeout_s=60) == 2
     assert begin.call_count == 2

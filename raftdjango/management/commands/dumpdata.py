@@ -1,4 +1,4 @@
-"""Django's `dumpdata`, less the tables that the product keeps for itself."""
+"""Django's `dumpdata`, without raftdjango's own tables."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from raftdjango.routers import ReplicatedRouter
 
 
 class Command(dumpdata.Command):
-    """As Django's.
+    """Django's command, with two differences.
 
-    A whole dump leaves this application out: its tables say how far a node is, not what the project
-    stores, and can be loaded nowhere.  The cluster's page in the admin has a model and no table.
+    A full dump leaves out the app `raftdjango`: its tables hold the state of the cluster, not the
+    project's data, and cannot be loaded anywhere. Its model `Cluster` has no table at all.
 
-    A backup that has an alias of its own is dumped with its replicated models, which `ReplicatedRouter` would
-    else leave out.
+    A backup file that has an alias of its own in `DATABASES` is dumped with its replicated models,
+    which `ReplicatedRouter` would otherwise leave out.
     """
 
     def handle(self, *app_labels: str, **options: Any) -> Any:
-        """Dump; applications that are asked for by name are dumped as ever."""
-        ours = "raftdjango.Cluster" if app_labels else "raftdjango"
-        options["exclude"] = [*(options.get("exclude") or ()), ours]
+        """Dump the data. If apps are named, only the model `Cluster` is left out."""
+        excluded = "raftdjango.Cluster" if app_labels else "raftdjango"
+        options["exclude"] = [*(options.get("exclude") or ()), excluded]
         database = options["database"]
-        is_home = database in {DEFAULT_DB_ALIAS, *replicated_aliases()}
-        ReplicatedRouter.copy = "" if is_home else database
+        is_live = database in {DEFAULT_DB_ALIAS, *replicated_aliases()}
+        ReplicatedRouter.copy = "" if is_live else database
         try:
             return super().handle(*app_labels, **options)
         finally:

@@ -1,71 +1,96 @@
-"""`manage.py raftctl`: shows the cluster's state and changes its members.
+"""`manage.py raftctl`: the operator's command line for a cluster.
 
-Exit codes: 0 done, 1 refused or failed, 2 wrong usage or no answer.  Every refusal names the
-next command to try.  Each verb is a method `handle_<verb>` with a parser of its own.
+This module parses arguments, asks for confirmation and prints; `raftdjango.ops` does the work. Each
+verb has a method `handle_<verb>`, except that the verbs which change members share
+`handle_membership`.
+
+The exit code is 0 for success, 1 for a refusal or failure, and 2 for wrong usage or a raftnode that
+does not answer. Every refusal names the next command to try.
 """
 
 from __future__ import annotations
 
-import json
+import json as json_format
+import shutil
+import sys
 from argparse import SUPPRESS, ArgumentTypeError
+from contextlib import nullcontext
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS
-from django.template.defaultfilters import filesizeformat
 
-from raftdjango.conf import ENGINE, group_of, replicated_aliases
+from raftdjango.conf import ENGINE, database_path, replicated_aliases
 from raftdjango.exceptions import ReplicationError
-from raftdjango.management.file_verbs import FileVerbs, add_file_verbs
-from raftdjango.management.tables import table
-from raftdjango.ops import members as steering
-from raftdjango.ops import status as cluster_status
-from raftdjango.ops.status import Health
+from raftdjango.management.formatting import format_number, format_size, format_table
+from raftdjango.management.progress import ProgressLine
+from raftdjango.management.status_text import format_members, format_status
+from raftdjango.ops.backup import back_up, check_not_diverged
+from raftdjango.ops.backup_storage import check_name_unused, downloaded, find_storage, upload
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.members import change_membership
+from raftdjango.ops.recover import (
+    check_others_are_down,
+    node_stopped,
+    read_surviving_state,
+    recover,
+)
+from raftdjango.ops.restore import begin_restore
+from raftdjango.ops.restore_preview import TableChange, table_changes
+from raftdjango.ops.resync import resync
+from raftdjango.ops.status import Unreachable, get_status
+from raftdjango.ops.verify import compare_members
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from argparse import ArgumentParser, _SubParsersAction
 
-STEERING = {
+MEMBERSHIP_VERBS = {
     "add": "let a new machine join",
     "remove": "remove a member for good",
     "replace": "let a new machine take the place of a member that is gone",
     "promote": "give an observer a vote",
     "transfer": "have a member lead",
 }
-"""Verbs of `raftdjango.ops.members`, and what they do."""
-GOES_ON = "Interrupted. What was begun may still be done. To see it: manage.py raftctl status."
+"""The verbs that `raftdjango.ops.members` carries out, each with its help text."""
+INTERRUPTED_MIDWAY = (
+    "Interrupted. What was begun may still be done. To see it: manage.py raftctl status."
+)
 INTERRUPTED = {
     **dict.fromkeys(("status", "members", "backup", "verify"), "Interrupted. Nothing was changed."),
     "recover": "Interrupted. Run the command again: it finishes what was begun.",
 }
-"""What Ctrl-C leaves, by verb."""
+"""The message after Ctrl-C, by verb. Other verbs print `INTERRUPTED_MIDWAY`."""
 REFUSED = 1
 UNREACHABLE = 2
 TIMEOUT_MAX_S = 3600
-UNKNOWN = "-"
+RESYNC_TIMEOUT_S = 600.0
+STANDARD_OUTPUT = "-"
+STORAGE_HELP = "the file is not on this machine, but in this storage of STORAGES"
 
 
-class Command(FileVerbs, BaseCommand):
-    """Asks this machine's raftnode over its local channel."""
-
-    help = "Shows the state of the cluster, and steers it."
+class Command(BaseCommand):
+    help = "Shows the state of the cluster, changes its members, and makes or restores backups."
 
     _base_arguments: list[tuple[tuple[str, ...], dict[str, Any]]]
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
-        """As Django does."""
+        """Create the parser, and collect Django's own options so that they may also follow the
+        verb.
+        """
         skip_checks = {"action": "store_true", "help": "Skip system checks."}
         self._base_arguments = [(("--skip-checks",), skip_checks)]
         return super().create_parser(prog_name, subcommand, **kwargs)
 
     def add_base_argument(self, parser: CommandParser, *args: str, **kwargs: Any) -> None:
-        """Django's own options, remembered for the verbs' parsers."""
+        """Add one of Django's own options, and remember it for the parsers of the verbs."""
         super().add_base_argument(parser, *args, **kwargs)
         if "--version" not in args:
             self._base_arguments.append((args, kwargs))
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """One parser a verb; the options that all have come from `common`."""
+        """Add the verbs, each with the options that all verbs share."""
         common = CommandParser(add_help=False)
         common.add_argument("--json", action="store_true", help="print JSON, for programs")
         common.add_argument(
@@ -81,132 +106,353 @@ class Command(FileVerbs, BaseCommand):
             help="how long to wait for the raftnode (default: %(default)g)",
         )
         for names, options in self._base_arguments:
-            # After the verb as well; where it is not given there, what stood before the verb counts.
+            # SUPPRESS keeps a default from overwriting a value that was given before the verb.
             common.add_argument(*names, **{**options, "default": SUPPRESS})
-        verbs = parser.add_subparsers(dest="verb", required=True, metavar="verb")
-        verbs.add_parser(
-            "status",
-            parents=[common],
-            help="members, roles, term, leader, indexes, lag",
-            description="Shows members, roles, term, leader, commit and applied index, lag.",
-        )
-        verbs.add_parser("members", parents=[common], help="the members alone")
-        for verb, text in STEERING.items():
-            steering = verbs.add_parser(verb, parents=[common], help=text)
-            steering.add_argument("node", metavar="id", help="the node's name, as in NODES")
-            if verb == "add":
-                steering.add_argument("url", help="its address, such as http://10.0.0.4:7001")
-        add_file_verbs(verbs, common)
+        _add_verbs(parser.add_subparsers(dest="verb", required=True, metavar="verb"), common)
 
     def handle(self, *, verb: str, database: str | None, **options: Any) -> None:
-        """Do what the verb says."""
-        alias = _replicated(database)
+        """Run the verb's method, and turn its errors into exit codes."""
+        alias = _chosen_alias(database)
         try:
-            if verb in STEERING:
-                # Each database has a leader; a member is one of all.
-                is_one = database is not None or verb == "transfer"
-                self._steer(verb, [alias] if is_one else None, **options)
+            if verb in MEMBERSHIP_VERBS:
+                self.handle_membership(alias, verb=verb, database=database, **options)
             else:
                 getattr(self, f"handle_{verb}")(alias, database=database, **options)
-        except cluster_status.Unreachable as error:
+        except Unreachable as error:
             raise CommandError(str(error), returncode=UNREACHABLE) from None
-        except (steering.CommandRefused, ReplicationError) as error:
+        except (CommandRefused, ReplicationError) as error:
             raise CommandError(str(error), returncode=REFUSED) from None
         except KeyboardInterrupt:
-            raise CommandError(INTERRUPTED.get(verb, GOES_ON), returncode=REFUSED) from None
+            raise CommandError(
+                INTERRUPTED.get(verb, INTERRUPTED_MIDWAY), returncode=REFUSED
+            ) from None
 
-    def _steer(
+    def handle_status(self, alias: str, *, json: bool, timeout: float, **options: Any) -> None:
+        """Print the status of the cluster as this machine's raftnode sees it."""
+        status = get_status(alias, timeout_s=timeout)
+        if json:
+            self._write_json(status, indent=2)
+        else:
+            self.stdout.write(format_status(alias, status, self.style, timeout))
+
+    def handle_members(self, alias: str, *, json: bool, timeout: float, **options: Any) -> None:
+        """Print the members, and the machines that may join."""
+        status = get_status(alias, timeout_s=timeout)
+        if json:
+            self._write_json({key: status[key] for key in ("members", "expected")}, indent=2)
+        else:
+            self.stdout.write(format_members(status, self.style, timeout))
+
+    def handle_membership(
         self,
-        verb: str,
-        aliases: list[str] | None,
+        alias: str,
         *,
+        verb: str,
         node: str,
+        database: str | None,
+        json: bool,
         timeout: float,
         **options: Any,
     ) -> None:
-        """Have the cluster changed, and say what that has come to."""
-        more = [options["url"]] if verb == "add" else []
-        said = steering.steer(verb, node, *more, timeout_s=timeout, aliases=aliases)
-        self.stdout.write(json.dumps({"done": said}) if options["json"] else said)
-
-    def handle_members(self, alias: str, *, json: bool, timeout: float, **options: Any) -> None:
-        """Print the members."""
-        status = cluster_status.ask(alias, timeout_s=timeout)
+        """Add, remove, replace or promote a member, or transfer the leadership to it."""
+        # Each database has a leader of its own, but a machine is a member of all databases.
+        aliases = [alias] if database is not None or verb == "transfer" else None
+        arguments = [options["url"]] if verb == "add" else []
+        result = change_membership(verb, node, *arguments, timeout_s=timeout, aliases=aliases)
         if json:
-            self.stdout.write(_dumps({key: status[key] for key in ("members", "expected")}))
+            self._write_json({"done": result})
         else:
-            self.stdout.write(self._members(status, timeout))
+            self.stdout.write(result)
 
-    def handle_status(self, alias: str, *, json: bool, timeout: float, **options: Any) -> None:
-        """Print the status that this machine's raftnode gives."""
-        status = cluster_status.ask(alias, timeout_s=timeout)
-        self.stdout.write(_dumps(status) if json else self._readable(alias, status, timeout))
-
-    def _readable(self, alias: str, status: Mapping[str, Any], timeout_s: float) -> str:
-        leader = status.get("leader") or "none at the moment: writes wait"
-        lines = [
-            f"cluster {status.get('cluster_id') or 'not formed yet'}, group {group_of(alias)}",
-            f"asked {status.get('node')}, {cluster_status.role_name(status.get('role'))} in term "
-            f"{status.get('term')}; "
-            f"leader: {leader}",
-            f"commit index {_number(status.get('commit_index'))}, "
-            f"applied index {_number(status.get('applied_index'))}",
-        ]
-        if (size := status.get("log_bytes")) is not None:
-            on_disk = status.get("log_disk_bytes") or size
-            begins = _number(status.get("log_first_index"))
-            lines.append(
-                f"log {_size(size)} from entry {begins} on, "
-                f"{_size(on_disk)} on disk with the room kept free for more"
+    def handle_backup(
+        self,
+        alias: str,
+        *,
+        file: str,
+        storage: str | None,
+        json: bool,
+        timeout: float,
+        **options: Any,
+    ) -> None:
+        """Write a backup to a local file, to a storage, or to standard output."""
+        check_not_diverged(alias, timeout_s=timeout)
+        progress = ProgressLine(self.stderr)
+        copying = progress.step("Copying")
+        database = database_path(alias)
+        to_local_file = storage is None and file != STANDARD_OUTPUT
+        target = find_storage(storage) if storage is not None else None
+        if target is not None:
+            check_name_unused(target, file)
+        elif not to_local_file and sys.stdout.isatty():
+            raise CommandRefused(
+                "This would write the database to your terminal. Name a file, or add > FILE."
             )
-        if held_up_by := status.get("log_held_up_by"):
-            lines.append(self.style.WARNING(cluster_status.held_up(held_up_by)))
-        low, reason = status.get("disk_low"), status.get("not_ready_reason")
-        if low and low != reason:
-            lines.append(self.style.WARNING(f"{status.get('node')}: {low}"))
-        if reason:
-            lines.append(self.style.ERROR(f"{status.get('node')} is not ready: {reason}"))
-        lines += [self._members(status, timeout_s)]
-        if reported_by := cluster_status.reported_by(status):
-            lines += ["", reported_by]
-        return "\n".join(lines)
+        # SQLite can only write to a file, so other targets need a temporary one (in `TMPDIR`).
+        with nullcontext() if to_local_file else TemporaryDirectory(prefix="raftctl-") as folder:
+            path = Path(file) if folder is None else Path(folder) / database.name
+            try:
+                index = back_up(database, path, copying)
+                if target is not None:
+                    sending, checking = progress.step("Sending"), progress.step("Checking")
+                    file = upload(target, file, path, sending, checking)
+            finally:
+                progress.end()
+            size = path.stat().st_size
+            if target is None and not to_local_file:
+                with path.open("rb") as backup:
+                    shutil.copyfileobj(backup, sys.stdout.buffer)
+                return
+        if json:
+            self._write_json({"file": file, "index": index, "bytes": size})
+        else:
+            self.stdout.write(
+                f"{file}: the database as of index {index:,}, {format_size(size)}, checked."
+            )
 
-    def _members(self, status: Mapping[str, Any], timeout_s: float) -> str:
-        members = cluster_status.members(status)
-        troubles = cluster_status.troubles(members, timeout_s=timeout_s)
-        lines = [self.style.ERROR(f"{name} is not ready: {why}") for name, why in troubles.items()]
-        headings = ["", "node", "address", "role", "match", "lag", "last contact", "health"]
-        rows = [
-            [
-                "*" if member.here else "",
-                member.id,
-                member.address,
-                member.role or UNKNOWN,
-                _number(member.match_index),
-                _number(member.lag),
-                "here" if member.here else cluster_status.ago(member.last_contact_ms) or UNKNOWN,
-                str((Health.NOT_READY if member.id in troubles else member.health).label),
+    def handle_restore(
+        self,
+        alias: str,
+        *,
+        file: str,
+        storage: str | None,
+        yes: bool,
+        json: bool,
+        timeout: float,
+        **options: Any,
+    ) -> None:
+        """Show what a file would change, ask if data would be lost, and restore the file."""
+        progress = ProgressLine(self.stderr)
+        try:
+            with begin_restore(alias, timeout_s=timeout) as restore:
+                with (
+                    nullcontext(Path(file))
+                    if storage is None
+                    else downloaded(find_storage(storage), file, progress.step("Fetching the file"))
+                ) as source:
+                    restore.prepare(source, progress.step("Checking the file"))
+                progress.end()
+                changes = table_changes(database_path(alias), restore.path)
+                if not json:
+                    self.stdout.write(_format_preview(changes))
+                if any(change.before for change in changes):
+                    self._confirm("Replace the database of all nodes by this file?", yes=yes)
+                digest, failures = restore.send(
+                    progress.step("Reading the file"), progress.step("Sending it to the members")
+                )
+                progress.end()
+                index = restore.commit(digest)
+        finally:
+            progress.end()
+        if json:
+            tables = [change._asdict() for change in changes]
+            self._write_json({"index": index, "tables": tables, "away": failures})
+            return
+        for failure in failures:
+            self.stdout.write(f"{failure}. It will take another member's copy.")
+        self.stdout.write(
+            f"The database of every node is now that of {file}, from log index {index:,} on. "
+            "Transactions that were under way during the change raise TransactionConflict; the "
+            "application can run them again."
+        )
+
+    def handle_adopt(self, alias: str, **options: Any) -> None:
+        """Restore a project's existing database into a new cluster, and say what to do next."""
+        self.handle_restore(alias, **options)
+        if not options["json"]:
+            self.stdout.write(
+                "Next, run the migrations that this database lacks, on any machine: manage.py "
+                "migrate."
+            )
+
+    def handle_verify(self, alias: str, *, json: bool, timeout: float, **options: Any) -> None:
+        """Compare the members' databases, and fail unless all are known to be equal."""
+        index, comparisons = compare_members(alias, timeout_s=timeout)
+        if json:
+            members = {
+                each.node: {"differs": each.differing_tables, "trouble": each.error}
+                for each in comparisons
+            }
+            self._write_json({"index": index, "members": members})
+        else:
+            self.stdout.write(f"As of index {index:,}:")
+            for node, differing_tables, error in comparisons:
+                result = (
+                    f"differs in {', '.join(differing_tables)}"
+                    if differing_tables
+                    else error or "as the others"
+                )
+                self.stdout.write(f"  {node}: {result}")
+        if differing := [each.node for each in comparisons if each.differing_tables]:
+            raise CommandRefused(
+                "The databases differ, most likely because another program than Django has "
+                f"written to that of {' or '.join(differing)}. To have such a machine copy "
+                "another member's database, run there: manage.py raftctl resync."
+            )
+        if any(each.error for each in comparisons):
+            raise CommandRefused(
+                "Not all members could be compared. See which raftnodes have to be started: "
+                "manage.py raftctl status."
+            )
+
+    def handle_resync(
+        self, alias: str, *, json: bool, yes: bool, timeout: float, **options: Any
+    ) -> None:
+        """Replace this machine's database by a copy of another member's."""
+        self._confirm(
+            "Changes that only this machine's database has will be lost. Copy another member's "
+            "database?",
+            yes=yes,
+        )
+        index = resync(alias, timeout_s=timeout, copy_timeout_s=RESYNC_TIMEOUT_S)
+        if json:
+            self._write_json({"index": index})
+        else:
+            self.stdout.write(
+                "This machine has copied another member's database, and serves again at log "
+                f"index {index:,}."
+            )
+
+    def handle_recover(
+        self, alias: str, *, database: str | None, json: bool, yes: bool, **options: Any
+    ) -> None:
+        """Show what this machine still has, ask, and start a new cluster from it alone."""
+        with node_stopped():
+            surviving = [
+                read_surviving_state(each)
+                for each in ([alias] if database else replicated_aliases())
             ]
-            for member in members
-        ]
-        rows += [
-            ["", name, address, "expected", *[UNKNOWN] * 4]
-            for name, address in (status.get("expected") or {}).items()
-        ]
-        lines += ["", table(headings, rows, right={"match", "lag"})]
-        return "\n".join(lines)
+            check_others_are_down(surviving)
+            others = (
+                ", ".join(sorted({name for each in surviving for name in each.others})) or "none"
+            )
+            if not json:
+                for each in surviving:
+                    self.stdout.write(
+                        f"{each.database}: up to entry {each.last_index:,} of term "
+                        f"{each.last_term:,}, last written {each.last_written:%Y-%m-%d %H:%M %Z}."
+                    )
+                self.stdout.write(
+                    f"Other members, which do not answer: {others}. Writes that reached only them "
+                    "will be lost. If the disk of one can still be read, run this command there "
+                    "as well before you answer: go on with the machine of the latest term, and "
+                    "of several with the one of the last entry."
+                )
+            self._confirm("Go on with this machine alone?", yes=yes)
+            old_logs = [recover(each) for each in surviving]
+        if json:
+            recovered = [
+                {"database": str(each.database), "index": each.last_index, "term": each.last_term}
+                for each in surviving
+            ]
+            self._write_json({"recovered": recovered})
+            return
+        for path in filter(None, old_logs):
+            self.stdout.write(f"The old log is now in {path}. Delete it when all is well.")
+        self.stdout.write(
+            "Now start the raftnode: manage.py raftnode. Other machines can join with an empty "
+            "DATA_DIR and without a database file: manage.py raftnode --join."
+        )
+
+    def _confirm(self, question: str, *, yes: bool) -> None:
+        """Raise `CommandRefused` unless the operator agrees or has given `--yes`."""
+        if yes:
+            return
+        if not sys.stdin.isatty():
+            raise CommandRefused(
+                "Nothing was changed. This command cannot ask here: add --yes to go on."
+            )
+        try:
+            answer = input(f"{question} [y/N] ")
+        except (EOFError, KeyboardInterrupt):
+            answer = ""
+            self.stdout.write("")  # End the line of the question.
+        if answer.strip().lower() not in {"y", "yes"}:
+            raise CommandRefused("Nothing was changed.")
+
+    def _write_json(self, value: Any, indent: int | None = None) -> None:
+        self.stdout.write(json_format.dumps(value, indent=indent))
+
+
+def _add_verbs(verbs: _SubParsersAction[Any], common: ArgumentParser) -> None:
+    """Add a parser for each verb. `common` has the options that all verbs take."""
+    verbs.add_parser(
+        "status",
+        parents=[common],
+        help="members, roles, term, leader, indexes, lag",
+        description="Shows members, roles, term, leader, commit and applied index, lag.",
+    )
+    verbs.add_parser("members", parents=[common], help="the members alone")
+    for verb, text in MEMBERSHIP_VERBS.items():
+        membership = verbs.add_parser(verb, parents=[common], help=text)
+        membership.add_argument("node", metavar="id", help="the node's name, as in NODES")
+        if verb == "add":
+            membership.add_argument("url", help="its address, such as http://10.0.0.4:7001")
+    backup = verbs.add_parser(
+        "backup",
+        parents=[common],
+        help="write the database to an ordinary SQLite file",
+        description="Writes the database to an ordinary SQLite file, while the cluster runs.",
+    )
+    backup.add_argument("file", help="where to; - for standard output")
+    backup.add_argument("--storage", metavar="ALIAS", help=STORAGE_HELP)
+    for verb, text, what in (
+        ("restore", "replace the database of all nodes by an ordinary SQLite file", "a backup"),
+        ("adopt", "begin a cluster with the database of a Django project", "its database"),
+    ):
+        replacing = verbs.add_parser(
+            verb,
+            parents=[common],
+            help=text,
+            description="Replaces the database of all nodes by an ordinary SQLite file, while the "
+            "cluster runs. Shows first what that changes, and asks if data would be lost.",
+        )
+        replacing.add_argument("file", help=what)
+        replacing.add_argument("--storage", metavar="ALIAS", help=STORAGE_HELP)
+        replacing.add_argument("--yes", action="store_true", help="do not ask")
+    verbs.add_parser(
+        "verify",
+        parents=[common],
+        help="compare the members' databases",
+        description="Compares the tables of all members as of one log index, while the cluster "
+        "runs. Ends with 1 if some differ, or if a member does not answer.",
+    )
+    resyncing = verbs.add_parser(
+        "resync",
+        parents=[common],
+        help="have this machine copy another member's database",
+    )
+    resyncing.add_argument("--yes", action="store_true", help="do not ask")
+    recovering = verbs.add_parser(
+        "recover",
+        parents=[common],
+        help="begin a new cluster with this machine alone, after most members are gone for good",
+        description="Begins a new cluster with this machine alone, from the data that it has. "
+        "This is for when most members are gone for good. Stop this machine's raftnode first.",
+    )
+    recovering.add_argument("--yes", action="store_true", help="do not ask")
+
+
+def _format_preview(changes: list[TableChange]) -> str:
+    """Return the table of row counts that `restore` shows before it asks."""
+    if not changes:
+        return "The file has the same rows as the cluster."
+    headings = ["table", "rows now", "then", "added", "removed", "changed"]
+    rows = [[change.name, *map(format_number, change[1:])] for change in changes]
+    return format_table(headings, rows, right=set(headings[1:]))
 
 
 def _seconds(text: str) -> float:
-    """The value of `--timeout`."""
+    """Parse the value of `--timeout`."""
     seconds = float(text)
     if not 0 < seconds <= TIMEOUT_MAX_S:
         raise ArgumentTypeError(f"{text} is not between 0 and {TIMEOUT_MAX_S} seconds")
     return seconds
 
 
-def _replicated(database: str | None) -> str:
-    """The alias asked for, if it is replicated."""
+def _chosen_alias(database: str | None) -> str:
+    """Return the alias that `--database` names, or the default one. Refuse one that is not
+    replicated.
+    """
     aliases = replicated_aliases()
     if not aliases:
         raise CommandError(
@@ -221,15 +467,3 @@ def _replicated(database: str | None) -> str:
             returncode=UNREACHABLE,
         )
     return database
-
-
-def _dumps(status: Mapping[str, Any]) -> str:
-    return json.dumps(status, indent=2)
-
-
-def _number(value: int | None) -> str:
-    return UNKNOWN if value is None else f"{value:,}"
-
-
-def _size(size: int) -> str:
-    return filesizeformat(size).replace("\xa0", " ")

@@ -1,4 +1,4 @@
-"""`manage.py raftnode`: run this machine's node until it is told to stop."""
+"""`manage.py raftnode`: runs this machine's node until a signal stops it."""
 
 from __future__ import annotations
 
@@ -18,30 +18,36 @@ from raftdjango.conf import database_path, get_settings, group_of, replicated_al
 from raftdjango.node.errors import StartRefused
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from raftdjango.conf import Settings
 
-LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
-LINE = "%(asctime)s.%(msecs)03dZ %(levelname)-7s %(message)s"
-SECOND = "%Y-%m-%dT%H:%M:%S"
+LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
+LOG_FORMAT = "%(asctime)s.%(msecs)03dZ %(levelname)-7s %(message)s"
+LOG_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S"
+SWITCH_INTERVAL_S = 0.000_5
+"""The longest time that a thread waits for the GIL while another thread computes.
+
+The event loop releases the GIL at every system call, many times per write. Measured on three busy
+nodes against Python's default of 5 ms, this takes a third off one client's latency and costs no
+throughput.
+"""
 
 
 class _UtcFormatter(logging.Formatter):
-    """In UTC, so that lines of nodes in several time zones can be compared."""
+    """Formats times in UTC, so that the logs of nodes in different time zones can be compared."""
 
     converter = staticmethod(time.gmtime)
 
 
 class Command(BaseCommand):
-    """See above."""
-
     help = (
         "Runs this machine's node: it keeps the log, talks to the other nodes, and applies what is "
         "committed to the local database. SIGTERM or Ctrl-C stops it in good order, twice at once."
     )
-    # Of these kinds are the product's own.  Others import the project's URLs and views, some of which
-    # ask the database, and that may need this node.
+    # raftdjango's own checks have these tags. Other checks import the project's URLs and views,
+    # which may query the database and so need the node that is only about to start.
     requires_system_checks = (Tags.compatibility, Tags.models, Tags.security)
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -55,8 +61,8 @@ class Command(BaseCommand):
         parser.add_argument(
             "--join",
             action="store_true",
-            help="ask the nodes in NODES to let this machine into their cluster; one that is a member "
-            "simply starts",
+            help="ask the nodes in NODES to let this machine into their cluster; one that is a "
+            "member simply starts",
         )
         parser.add_argument(
             "--observer",
@@ -72,7 +78,7 @@ class Command(BaseCommand):
         observer: bool = False,
         **options: Any,
     ) -> None:
-        """Run; raises `CommandError` with one line for the operator."""
+        """Run the node. If it cannot start or fails, raise `CommandError` with the reason."""
         if observer and not join:
             raise CommandError("--observer works only together with --join.", returncode=2)
         self._log_to_stdout(options["verbosity"])
@@ -80,48 +86,53 @@ class Command(BaseCommand):
         try:
             settings = get_settings()
             databases = {group_of(alias): database_path(alias) for alias in aliases}
-            failure = _run(settings, databases, self._say, join=join, observer=observer)
+            failure = _run(settings, databases, self._write_line, join=join, observer=observer)
         except (StartRefused, ImproperlyConfigured) as refusal:
             raise CommandError(str(refusal)) from refusal
         if failure:
             raise CommandError(failure)
 
-    def _say(self, line: str) -> None:
+    def _write_line(self, line: str) -> None:
         self.stdout.write(line)
         self.stdout.flush()
 
     def _log_to_stdout(self, verbosity: int) -> None:
-        """Readable one-liners, unless the project's own LOGGING takes care of them."""
+        """Log to standard output, unless the project's `LOGGING` gives the logger a handler."""
         logger = logging.getLogger("raftdjango")
         if logger.handlers:
             return
         handler = logging.StreamHandler(cast("TextIO", self.stdout))
-        handler.setFormatter(_UtcFormatter(LINE, SECOND))
+        handler.setFormatter(_UtcFormatter(LOG_FORMAT, LOG_TIME_FORMAT))
         logger.addHandler(handler)
-        logger.setLevel(LEVELS[verbosity])
+        logger.setLevel(LOG_LEVELS[verbosity])
         logger.propagate = False
 
 
-def _aliases(asked: list[str] | None) -> list[str]:
+def _aliases(requested: list[str] | None) -> list[str]:
     known = replicated_aliases()
     if not known:
         raise CommandError(
             "No database is replicated. Set ENGINE of one in DATABASES to "
             "'raftdjango.backends.sqlite3'."
         )
-    for alias in asked or ():
+    for alias in requested or ():
         if alias not in known:
             raise CommandError(
                 f"{alias!r} is no replicated database; replicated are: {', '.join(known)}."
             )
-    return asked or known
+    return requested or known
 
 
 def _run(
-    settings: Settings, databases: dict[str, Path], say: Any, *, join: bool, observer: bool
+    settings: Settings,
+    databases: dict[str, Path],
+    write_line: Callable[[str], None],
+    *,
+    join: bool,
+    observer: bool,
 ) -> str:
-    """Run a node on a loop of its own; why it failed, or an empty string."""
-    # Imported here: only a raftnode needs a server and an event loop.
+    """Run a node on a new event loop, and return why it failed, or an empty string."""
+    # Imported late, because only a running node needs the server.
     from raftdjango.node.process import RaftNode
     from raftdjango.wire.peer_pb2 import Join
 
@@ -134,25 +145,19 @@ def _run(
             loop.add_signal_handler(number, node.request_stop)
         await node.start()
         _tune_interpreter()
-        await node.run(on_ready=lambda: say(f"raftnode {settings.node_id} ready"))
+        await node.run(on_ready=lambda: write_line(f"raftnode {settings.node_id} ready"))
         return node.failure
 
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         return runner.run(serve())
 
 
-SWITCH_INTERVAL_S = 0.000_5
-"""A thread that wants the interpreter waits at most so long for one that computes: the loop gives it
-away at every system call, many times per write.  Measured on three busy nodes against Python's own
-5 ms: a third off the latency of one client, and no less throughput."""
-
-
 def _tune_interpreter() -> None:
-    """Have the loop wait for nothing else in this process.
+    """Keep other threads and the garbage collector from delaying the event loop.
 
-    Full garbage collections stop every thread, heartbeats included, so they are made rare: a large
-    entry is hundreds of thousands of objects, nearly all that is made here is freed by count, and
-    what was made at start need never be looked at again.
+    A full collection stops every thread, and so the heartbeats. A large entry consists of hundreds
+    of thousands of objects, which would trigger one. Collections can be rare here: reference
+    counting frees nearly everything, and the objects made at start are frozen.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.collect()
@@ -160,9 +165,9 @@ def _tune_interpreter() -> None:
     gc.set_threshold(20_000, 50, 100)
 
 
-def _loop_factory() -> Any:
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
-    except ImportError:  # where there is no uvloop, asyncio's own loop does
+    except ImportError:  # Fall back to asyncio's own loop.
         return None
     return uvloop.new_event_loop

@@ -16,8 +16,8 @@ from django.test import Client, TestCase
 from django.urls import reverse
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole
-from raftdjango.ops import members as steering
-from tests.operator.fakes import LEADER_STATUS, raftnode_says
+from raftdjango.ops import members
+from tests.operator.fakes import LEADER_STATUS, FakeClient, raftnode_says
 from tests.ops.databases import cluster_database, rows
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
@@ -48,8 +48,8 @@ WAITING = {"cluster_id": None, "not_ready_reason": "it waits to be let in"}
 def proposed(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     """What was proposed; nothing comes of it, and nothing is waited for."""
     bodies: list[Any] = []
-    monkeypatch.setattr(steering, "_propose", lambda alias, body: bodies.append(body))
-    monkeypatch.setattr(steering, "WAIT_S", 0)
+    monkeypatch.setattr(members, "propose", lambda alias, body: bodies.append(body))
+    monkeypatch.setattr(members, "RESULT_TIMEOUT_S", 0)
     yield bodies
 
 
@@ -68,8 +68,8 @@ def refusal(status: dict[str, Any], *arguments: str) -> str:
 
 
 def test_a_new_machine_may_join(proposed: list[Any]) -> None:
-    said = raftctl(cluster(), "add", "n4", "http://10.0.0.4:7001/")
-    assert said == "Node n4 may join: start its raftnode."
+    output = raftctl(cluster(), "add", "n4", "http://10.0.0.4:7001/")
+    assert output == "Node n4 may join: start its raftnode."
     assert proposed == [ChangeMember("n4@", "http://10.0.0.4:7001", role=MemberRole.EXPECTED)]
 
 
@@ -79,9 +79,9 @@ def test_a_machine_that_is_gone_is_replaced(proposed: list[Any]) -> None:
 
 
 def test_a_machine_that_has_just_ended_is_replaced_once_it_is_missed(proposed: list[Any]) -> None:
-    said = [cluster(), cluster(), cluster(n3=SILENT)]
-    with mock.patch.object(steering.cluster_status, "ask", side_effect=said):
-        steering.steer("replace", "n3", timeout_s=1, aliases=["default"])
+    statuses = [cluster(), cluster(), cluster(n3=SILENT)]
+    with mock.patch.object(FakeClient, "status", side_effect=statuses):
+        raftctl(cluster(), "replace", "n3")
     assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
 
 
@@ -153,8 +153,8 @@ def test_members_are_those_of_all_databases(proposed: list[Any]) -> None:
 
 
 def test_without_a_leader_nothing_is_tried(proposed: list[Any]) -> None:
-    said = refusal({**cluster(), "leader": None}, "remove", "n2", "--timeout", "0.1")
-    assert "No leader is known" in said
+    output = refusal({**cluster(), "leader": None}, "remove", "n2", "--timeout", "0.1")
+    assert "No leader is known" in output
     assert proposed == []
 
 
@@ -174,7 +174,7 @@ class AdminTests(TestCase):
     def allow(self) -> None:
         self.staff.user_permissions.add(Permission.objects.get(codename="change_cluster"))
 
-    def test_steering_needs_a_permission(self) -> None:
+    def test_changing_members_needs_a_permission(self) -> None:
         assert self.post(verb="transfer").status_code == 403
         self.allow()
         assert "did not take over in time" in self.post(verb="transfer").content.decode()
@@ -186,7 +186,7 @@ class AdminTests(TestCase):
 
     def test_no_other_function_is_called(self) -> None:
         self.allow()
-        for verb in ("_propose", "add", ""):
+        for verb in ("propose", "add", ""):
             assert self.post(verb=verb).status_code == 403
 
     def test_a_comparison_and_a_copy_are_only_begun(self) -> None:
@@ -198,8 +198,8 @@ class AdminTests(TestCase):
             assert "will be lost" in self.post(verb="resync", node="n1").content.decode()
             assert "not to n2" in self.post(verb="resync", node="n2", sure="yes").content.decode()
             assert not begun.called
-            said = self.post(verb="resync", node="n1", sure="yes").content.decode()
-        assert "is copying another member" in said
+            output = self.post(verb="resync", node="n1", sure="yes").content.decode()
+        assert "is copying another member" in output
         assert begun.called
 
     def test_a_backup_has_a_permission_of_its_own(self) -> None:

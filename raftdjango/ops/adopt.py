@@ -1,12 +1,14 @@
-"""An ordinary database on its way into a cluster: copied, made replicable, or refused with all reasons at once."""
+"""Makes a copy of an ordinary SQLite file fit for replication, or lists all that prevents it.
+
+This is the first step of `raftctl adopt`, and of `raftctl restore`, which is the same operation.
+`restore.py` then sends the prepared file to the members.
+"""
 
 from __future__ import annotations
 
-import hashlib
-import os
 import sqlite3
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.db import connections
 from django.utils.translation import gettext
@@ -18,8 +20,8 @@ from raftdjango.backends.sqlite3.capture.tables import read_spec
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
 from raftdjango.node.snapshots.uploaded import no_room
-from raftdjango.ops.members import CommandRefused
-from raftdjango.ops.plain_sqlite import damage, make_ordinary, rewrite_triggers
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.plain_sqlite import find_damage, make_ordinary, rewrite_triggers
 from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
 from raftdjango.system_tables.schema import PREFIX, STATE, quote, strangers
 
@@ -30,20 +32,21 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.connection import LockedConnection
 
 HEADER = b"SQLite format 3\0"
-PIECE_BYTES = 1024 * 1024
-SHOWN_MAX = 50
-"""Reasons that are listed one by one."""
+REASONS_SHOWN_MAX = 50
+"""How many obstacles a refusal lists. It only counts the rest."""
 
 
-def bring(source: Path, path: Path, alias: str, progress: Callable[[int, int], None]) -> None:
-    """Copy an ordinary database to `path`, as the members of the cluster can take it.
+def prepare_file(
+    source: Path, path: Path, alias: str, progress: Callable[[int, int], None]
+) -> None:
+    """Copy the database `source` to `path`, and make the copy replicable. `source` is only read.
 
-    Raises `CommandRefused` with everything that stands against it; the source is only read.
+    Raise `CommandRefused`, with all obstacles at once, if the database cannot be replicated.
     """
-    _look_at(source)
+    _check_header(source)
     if why := no_room(path.parent, database_path(alias), source.stat().st_size):
         raise CommandRefused(
-            gettext("There is no room to prepare the file: %(why)s.") % {"why": why}
+            gettext("There is not enough free space to prepare the file: %(why)s.") % {"why": why}
         )
     remove_database(path)
     try:
@@ -55,29 +58,18 @@ def bring(source: Path, path: Path, alias: str, progress: Callable[[int, int], N
             copy.execute("PRAGMA query_only = OFF")
             copy.execute("PRAGMA journal_mode = DELETE")
             copy.execute("PRAGMA foreign_keys = OFF")
-            _adapt(source, copy, alias)
+            _make_replicable(source, copy, alias)
     except sqlite3.Error as error:
         raise CommandRefused(
             gettext(
-                "%(path)s cannot be read: %(error)s. See what is the matter: sqlite3 %(path)s 'PRAGMA "
-                "integrity_check'."
+                "%(path)s cannot be read: %(error)s. See what is the matter: sqlite3 %(path)s "
+                "'PRAGMA integrity_check'."
             )
             % {"path": source, "error": error}
         ) from error
 
 
-def seal(path: Path, progress: Callable[[int, int], None]) -> bytes:
-    """Make a prepared file durable; its digest."""
-    digest, size = hashlib.sha256(), path.stat().st_size
-    with path.open("r+b") as file:
-        while data := file.read(PIECE_BYTES):
-            digest.update(data)
-            progress(file.tell(), size)
-        os.fsync(file.fileno())
-    return digest.digest()
-
-
-def _look_at(source: Path) -> None:
+def _check_header(source: Path) -> None:
     try:
         with source.open("rb") as file:
             header = file.read(len(HEADER))
@@ -89,46 +81,52 @@ def _look_at(source: Path) -> None:
     if header != HEADER:
         raise CommandRefused(
             gettext(
-                "%(path)s is no SQLite database, or it is encrypted. Name a file that manage.py raftctl backup has "
-                "written, or the database file of a Django project."
+                "%(path)s is no SQLite database, or it is encrypted. Name a file that manage.py "
+                "raftctl backup has written, or the database file of a Django project."
             )
             % {"path": source}
         )
 
 
-def _adapt(source: Path, copy: sqlite3.Connection, alias: str) -> None:
-    if wrong := damage(copy):
+def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None:
+    """Check the copy, and adapt its triggers and its page size to the cluster."""
+    if damage := find_damage(copy):
         raise CommandRefused(
             gettext(
-                "%(path)s is damaged: %(wrong)s. Take another backup, or save what can be read: sqlite3 "
-                "%(path)s .recover."
+                "%(path)s is damaged: %(wrong)s. Take another backup, or save what can be read: "
+                "sqlite3 %(path)s .recover."
             )
-            % {"path": source, "wrong": wrong}
+            % {"path": source, "wrong": damage}
         )
     make_ordinary(copy)
     connection = connections[alias]
     connection.ensure_connection()
-    reasons = list(_reasons(copy, connection.connection))
+    reasons = list(_obstacles(copy, connection.connection))
     if reasons:
-        shown = [f"  * {reason}" for reason in reasons[:SHOWN_MAX]]
-        if len(reasons) > SHOWN_MAX:
-            shown.append(gettext("  ... and %(count)d more") % {"count": len(reasons) - SHOWN_MAX})
+        shown = [f"  * {reason}" for reason in reasons[:REASONS_SHOWN_MAX]]
+        if len(reasons) > REASONS_SHOWN_MAX:
+            shown.append(
+                gettext("  ... and %(count)d more") % {"count": len(reasons) - REASONS_SHOWN_MAX}
+            )
         raise CommandRefused(
             gettext(
-                "%(path)s holds what cannot be replicated. Nothing was changed. Correct this in the file, or in a "
-                "copy of it, and run the command again:\n%(reasons)s"
+                "%(path)s holds what cannot be replicated. Nothing was changed. Correct this in "
+                "the file, or in a copy of it, and run the command again:\n%(reasons)s"
             )
             % {"path": source, "reasons": "\n".join(shown)}
         )
     match_pages(connection.connection, copy)
-    # No two files that are sent are equal: one that has become the database is removed, and must not be
-    # missing where another entry names the same.
+    # Random bytes give each prepared file a digest of its own. A node deletes a file once it has
+    # become the database, so a second entry with the same digest would find no file.
     copy.execute(f"CREATE TABLE {STATE} (attempt BLOB)")
     copy.execute(f"INSERT INTO {STATE} VALUES (randomblob(16))")
 
 
-def _reasons(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[str]:
-    """Whatever would be refused if Django made these tables and rows now."""
+def _obstacles(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[str]:
+    """Yield each reason why the backend would refuse to create this schema or these rows.
+
+    This also rewrites the triggers of the copy.
+    """
     ((encoding,),) = copy.execute("PRAGMA encoding").fetchall()
     if encoding != "UTF-8":
         yield gettext(
@@ -140,7 +138,7 @@ def _reasons(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[str
             "prefix": PREFIX,
         }
     virtual = virtual_tables(copy)
-    own = shadow_tables(virtual)
+    shadows = shadow_tables(virtual)
     for name, sql in copy.execute(
         "SELECT name, sql FROM main.sqlite_master WHERE sql NOT NULL AND type <> 'trigger'"
         " AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name"
@@ -158,18 +156,21 @@ def _reasons(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[str
                     "name": name,
                     "module": module,
                 }
-        elif name not in own:
-            yield from _reason_of_table(copy, name)
+        elif name not in shadows:
+            yield from _table_obstacles(copy, name)
     yield from _adapt_triggers(copy, worker, virtual)
 
 
-def _reason_of_table(copy: sqlite3.Connection, name: str) -> Iterator[str]:
+def _table_obstacles(copy: sqlite3.Connection, name: str) -> Iterator[str]:
+    """Yield the reason why the rows of a table cannot be identified by a primary key, if there is
+    one.
+    """
     try:
         spec = read_spec(copy, name)
     except NotReplicable as refusal:
-        yield _plain(refusal)
+        yield _bare_reason(refusal)
         return
-    columns = [quote(spec.table.columns[place]) for place in spec.table.key]
+    columns = [quote(spec.table.columns[position]) for position in spec.table.key]
     if spec.rowid_key is None and (
         found := copy.execute(
             f"SELECT count(*) FROM main.{quote(name)} WHERE "
@@ -177,26 +178,27 @@ def _reason_of_table(copy: sqlite3.Connection, name: str) -> Iterator[str]:
         ).fetchone()[0]
     ):
         yield gettext(
-            "%(count)d rows of the table %(name)s have NULL in their primary key: give them one, or delete them"
+            "%(count)d rows of the table %(name)s have NULL in their primary key: give them one, "
+            "or delete them"
         ) % {"count": found, "name": name}
 
 
 def _adapt_triggers(
-    copy: sqlite3.Connection, worker: Any, virtual: frozenset[str]
+    copy: sqlite3.Connection, worker: LockedConnection, virtual: frozenset[str]
 ) -> Iterator[str]:
-    """Have the project's triggers fire as replication needs it."""
+    """Rewrite the project's triggers for replication, and yield why any of them is refused."""
     refused: list[str] = []
 
     def rewrite(sql: str) -> str:
         try:
             return replicable(worker, sql, virtual)
         except NotReplicable as refusal:
-            refused.append(_plain(refusal))
+            refused.append(_bare_reason(refusal))
             return sql
 
     rewrite_triggers(copy, rewrite)
     yield from refused
 
 
-def _plain(refusal: NotReplicable) -> str:
+def _bare_reason(refusal: NotReplicable) -> str:
     return str(refusal).removeprefix("Not replicable: ").removesuffix(".")

@@ -1,19 +1,22 @@
-"""Plain tables for commands: columns as wide as they must be, numbers to the right."""
+"""Formats tables, numbers and sizes for the output of commands."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from django.template.defaultfilters import filesizeformat
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
 GAP = "  "
+UNKNOWN = "-"
 
 
-def table(
+def format_table(
     headings: Sequence[str], rows: Sequence[Sequence[str]], right: Collection[str] = ()
 ) -> str:
-    """Lines of equal columns; those named in `right` are numbers."""
+    """Return a table with aligned columns. The headings in `right` name right-aligned columns."""
     widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
 
     def line(cells: Sequence[str]) -> str:
@@ -24,3 +27,13 @@ def table(
         return GAP.join(aligned).rstrip()
 
     return "\n".join(map(line, [headings, *rows]))
+
+
+def format_number(value: int | None) -> str:
+    """Return a number with thousands separators, or a dash for None."""
+    return UNKNOWN if value is None else f"{value:,}"
+
+
+def format_size(size: int) -> str:
+    """Return a number of bytes as text such as "3.0 MB"."""
+    return filesizeformat(size).replace("\xa0", " ")

@@ -23,7 +23,7 @@ from rest_framework.viewsets import ViewSet
 
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware import never_retry, retry_on_conflict
-from raftdjango.middleware.marks import choice_of
+from raftdjango.middleware.decorators import retry_choice
 from raftdjango.testing.faults import conflict, inject
 from raftdjango.transaction import retry as retry_module
 from tests.backend.models import Account
@@ -209,7 +209,7 @@ class Other:
 def test_a_method_of_an_object() -> None:
     """Such as `admin.site.login`."""
     retry_on_conflict(Other().method)
-    assert choice_of(Other().method, "POST")
+    assert retry_choice(Other().method, "POST")
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from django.core.files.storage import FileSystemStorage
 
-from raftdjango.ops.backup_storage import check_free, fetched, find_storage, put
-from raftdjango.ops.members import CommandRefused
+from raftdjango.ops.backup_storage import check_name_unused, downloaded, find_storage, upload
+from raftdjango.ops.errors import CommandRefused
 
 CONTENT = bytes(range(256)) * 10_000
 
@@ -43,20 +43,20 @@ def folder(settings: Any, tmp_path: Path) -> Path:
 
 def test_there_and_back(folder: Path) -> None:
     storage, told = find_storage("backups"), []
-    check_free(storage, "weekly/a")
+    check_name_unused(storage, "weekly/a")
     sending = lambda done, total: told.append((done, total))  # noqa: E731
-    assert put(storage, "weekly/a", folder / "file", sending, quiet) == "weekly/a"
+    assert upload(storage, "weekly/a", folder / "file", sending, quiet) == "weekly/a"
     assert told[-1] == (len(CONTENT), len(CONTENT))
-    with fetched(storage, "weekly/a", quiet) as path:
+    with downloaded(storage, "weekly/a", quiet) as path:
         assert path.read_bytes() == CONTENT
     assert not path.exists()
     with pytest.raises(CommandRefused, match="there already"):
-        check_free(storage, "weekly/a")
+        check_name_unused(storage, "weekly/a")
 
 
 def test_what_was_damaged_does_not_stay(folder: Path) -> None:
     with pytest.raises(CommandRefused, match="damaged on its way"):
-        put(find_storage("damaging"), "a", folder / "file", quiet, quiet)
+        upload(find_storage("damaging"), "a", folder / "file", quiet, quiet)
     assert not list((folder / "there").iterdir())
 
 
@@ -73,6 +73,6 @@ def test_other_storages(alias: str, told: str) -> None:
 def test_errors_of_a_storage(name: str) -> None:
     with (
         pytest.raises(CommandRefused, match="storage failed"),
-        fetched(find_storage("backups"), name, quiet),
+        downloaded(find_storage("backups"), name, quiet),
     ):
         pass

@@ -11,9 +11,8 @@ import pytest
 from django.db import connections
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
-from raftdjango.ops.members import CommandRefused
-from raftdjango.ops.prepare_file import bring, seal
-from raftdjango.ops.preview import TableChange, changes
+from raftdjango.ops.adopt import prepare_file
+from raftdjango.ops.errors import CommandRefused
 from tests.ops.databases import cluster_database, rows, stock_database
 
 
@@ -41,7 +40,7 @@ def quiet(done: int, total: int) -> None:
 
 def refusal(source: Path) -> str:
     with pytest.raises(CommandRefused) as refused:
-        bring(source, source.with_name("new"), "default", quiet)
+        prepare_file(source, source.with_name("new"), "default", quiet)
     return str(refused.value)
 
 
@@ -62,7 +61,7 @@ def test_all_reasons_are_told_at_once(tmp_path: Path) -> None:
         connection.create_function("shout", 1, str.upper, deterministic=True)
         connection.execute("CREATE INDEX loud ON shop_item (shout(name))")
     before = source.read_bytes()
-    told = refusal(source)
+    message = refusal(source)
     for reason in [
         'the table "legacy" has no primary key',
         "raftdjango_mine begins with raftdjango_",
@@ -71,19 +70,19 @@ def test_all_reasons_are_told_at_once(tmp_path: Path) -> None:
         'the trigger "now" replaces rows',
         "loud: the function shout()",
     ]:
-        assert reason in told
+        assert reason in message
     assert source.read_bytes() == before
 
 
 @pytest.mark.parametrize(
-    ("content", "told"),
+    ("content", "message"),
     [(b"", "no SQLite database"), (b"\x8a\x91" * 512, "encrypted"), (None, "No such file")],
 )
-def test_other_files(tmp_path: Path, content: bytes | None, told: str) -> None:
+def test_other_files(tmp_path: Path, content: bytes | None, message: str) -> None:
     source = tmp_path / "db"
     if content is not None:
         source.write_bytes(content)
-    assert told in refusal(source)
+    assert message in refusal(source)
 
 
 def test_a_damaged_file(tmp_path: Path) -> None:
@@ -100,7 +99,7 @@ def test_what_is_in_a_log_beside_it_comes_too(tmp_path: Path) -> None:
         writer.execute("PRAGMA journal_mode = WAL")
         writer.execute("UPDATE shop_item SET name = 'nib' WHERE id = 1")
         writer.commit()
-        bring(source, tmp_path / "new", "default", quiet)
+        prepare_file(source, tmp_path / "new", "default", quiet)
     assert rows(tmp_path / "new", "SELECT name FROM shop_item") == [("nib",), ("ink",)]
 
 
@@ -110,19 +109,19 @@ def test_pages_are_of_the_cluster_s_size(tmp_path: Path) -> None:
     with closing(sqlite3.connect(source)) as old:
         old.execute("PRAGMA page_size = 1024")
         old.execute("VACUUM")
-    bring(source, tmp_path / "new", "default", quiet)
+    prepare_file(source, tmp_path / "new", "default", quiet)
     assert rows(tmp_path / "new", "PRAGMA page_size") == [(4096,)]
 
 
 def test_triggers_fire_as_replication_needs_it(tmp_path: Path) -> None:
     trigger = "CREATE TRIGGER t AFTER INSERT ON shop_item BEGIN DELETE FROM shop_code; END;"
-    bring(stock_database(tmp_path / "db", trigger), tmp_path / "new", "default", quiet)
+    prepare_file(stock_database(tmp_path / "db", trigger), tmp_path / "new", "default", quiet)
     ((sql,),) = rows(tmp_path / "new", "SELECT sql FROM sqlite_master WHERE type = 'trigger'")
     assert CONDITION in str(sql)
 
 
 def test_a_node_s_own_file_comes_without_what_is_the_node_s(tmp_path: Path) -> None:
-    bring(cluster_database(tmp_path / "db"), tmp_path / "new", "default", quiet)
+    prepare_file(cluster_database(tmp_path / "db"), tmp_path / "new", "default", quiet)
     assert rows(tmp_path / "new", "SELECT * FROM sqlite_sequence") == [("shop_item", 40)]
     assert not rows(tmp_path / "new", "SELECT 1 FROM sqlite_master WHERE name = 'raftdjango_key'")
 
@@ -130,26 +129,8 @@ def test_a_node_s_own_file_comes_without_what_is_the_node_s(tmp_path: Path) -> N
 def test_no_two_files_are_equal(tmp_path: Path) -> None:
     """One that has become the database is removed, while another entry may name the next."""
     source = stock_database(tmp_path / "db")
-    digests = set()
+    contents = set()
     for _ in range(2):
-        bring(source, tmp_path / "new", "default", quiet)
-        digests.add(seal(tmp_path / "new", quiet))
-    assert len(digests) == 2
-
-
-def test_the_preview_counts_rows(tmp_path: Path) -> None:
-    database = cluster_database(
-        tmp_path / "db",
-        """
-        INSERT INTO shop_item VALUES (3, 'new', 1); DELETE FROM shop_item WHERE id = 2;
-        UPDATE shop_item SET name = 'PEN', stock = NULL;
-        CREATE TABLE later (id integer PRIMARY KEY); INSERT INTO later VALUES (1);
-        CREATE TABLE grown (id integer PRIMARY KEY, more text); INSERT INTO grown VALUES (1, '');
-        """,
-    )
-    new = stock_database(tmp_path / "new", "CREATE TABLE grown (id integer PRIMARY KEY);")
-    assert changes(database, new) == [
-        TableChange("grown", 1, 0),
-        TableChange("later", 1, None),
-        TableChange("shop_item", 2, 2, added=1, removed=1, changed=1),
-    ]
+        prepare_file(source, tmp_path / "new", "default", quiet)
+        contents.add((tmp_path / "new").read_bytes())
+    assert len(contents) == 2

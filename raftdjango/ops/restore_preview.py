@@ -1,4 +1,4 @@
-"""Counts the rows of each table that a file would change."""
+"""Counts, for each table, the rows that a restore would add, remove and change."""
 
 from __future__ import annotations
 
@@ -15,30 +15,40 @@ if TYPE_CHECKING:
 
 
 class TableChange(NamedTuple):
-    """Of one table."""
+    """The effect of a restore on one table. The fields are keys of `raftctl restore --json`."""
 
     name: str
     before: int | None
-    """Rows; None: there is no such table."""
+    """The number of rows now, or None if the table does not exist. `after` is the same for the
+    file.
+    """
     after: int | None
     added: int | None = None
-    """None: the columns differ, so that rows cannot be compared."""
+    """None, like `removed` and `changed`, if rows cannot be matched: columns differ or there is no
+    key.
+    """
     removed: int | None = None
     changed: int | None = None
 
 
-def changes(database: Path, new: Path) -> list[TableChange]:
-    """Tables that `new` changes.  Rows are the same where they have the same key."""
+def table_changes(database: Path, new: Path) -> list[TableChange]:
+    """Return the tables in which the file `new` differs from `database`, matching rows by key."""
     with closing(open_database(new, for_applier=False)) as connection:
         connection.execute("ATTACH ? AS old", (str(database),))
-        connection.execute("BEGIN")  # One moment of the database.
-        after, before = _tables(connection, "main"), _tables(connection, "old")
-        found = [_change(connection, name, before, after) for name in sorted({*before, *after})]
+        connection.execute("BEGIN")  # All counts come from one snapshot.
+        after, before = _columns_by_table(connection, "main"), _columns_by_table(connection, "old")
+        found = [
+            _table_change(connection, name, before, after) for name in sorted({*before, *after})
+        ]
         return [change for change in found if change is not None]
 
 
-def _tables(connection: sqlite3.Connection, schema: str) -> dict[str, tuple[tuple[str, int], ...]]:
-    """Columns by table, with their place in the key."""
+def _columns_by_table(
+    connection: sqlite3.Connection, schema: str
+) -> dict[str, tuple[tuple[str, int], ...]]:
+    """Return each table's columns, each with its position in the primary key (0 if it is not in
+    it).
+    """
     return {
         name: tuple(
             connection.execute(
@@ -49,7 +59,7 @@ def _tables(connection: sqlite3.Connection, schema: str) -> dict[str, tuple[tupl
     }
 
 
-def _change(
+def _table_change(
     connection: sqlite3.Connection,
     name: str,
     before: dict[str, tuple[tuple[str, int], ...]],
@@ -63,17 +73,19 @@ def _change(
         return TableChange(name, count("old"), None)
     if name not in before:
         return TableChange(name, None, count("main"))
-    was, becomes = count("old"), count("main")
-    key = [quote(column) for column, place in after[name] if place]
+    rows_before, rows_after = count("old"), count("main")
+    key = [quote(column) for column, key_position in after[name] if key_position]
     if sorted(before[name]) != sorted(after[name]) or not key:
-        return TableChange(name, was, becomes)
+        return TableChange(name, rows_before, rows_after)
     same = " AND ".join(f"o.{column} = n.{column}" for column in key)
-    rest = [quote(column) for column, place in after[name] if not place]
-    # As stored: a column's own collation may take two texts for one.
+    rest = [quote(column) for column, key_position in after[name] if not key_position]
+    # BINARY, because a column's own collation may consider two different texts equal.
     differ = " OR ".join(f"n.{column} IS NOT o.{column} COLLATE BINARY" for column in rest) or "0"
     common, changed = connection.execute(
         f"SELECT count(*), ifnull(sum({differ}), 0) FROM main.{quote(name)} n"
         f" JOIN old.{quote(name)} o ON {same}"
     ).fetchone()
-    change = TableChange(name, was, becomes, becomes - common, was - common, changed)
+    change = TableChange(
+        name, rows_before, rows_after, rows_after - common, rows_before - common, changed
+    )
     return change if change.added or change.removed or change.changed else None

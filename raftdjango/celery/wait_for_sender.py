@@ -1,7 +1,8 @@
-"""A task sees what its sender saw, though another machine runs it.
+"""Lets a task see all that its sender saw, even if another machine runs it.
 
-Each message has the log index that the sender's databases showed.  Before the task runs, the worker waits
-until its own have applied that entry: a few milliseconds, if at all.
+Each message carries the applied indexes of the sender's databases. Before the task runs, the Celery
+worker waits until its own databases have applied those entries, which takes a few milliseconds at
+most when all is well.
 """
 
 from __future__ import annotations
@@ -23,25 +24,26 @@ HEADER = "raft_applied"
 
 
 @before_task_publish.connect
-def say_how_far(headers: dict[str, Any] | None = None, **kwargs: Any) -> None:
-    """Add the log index of each replicated database to a message."""
+def add_applied_indexes(headers: dict[str, Any] | None = None, **kwargs: Any) -> None:
+    """Add the applied index of each replicated database to the headers of a message."""
     if headers is not None:
-        with suppress(Error):  # A task that needs the database will say what is wrong with it.
+        # Send the task anyway. If it needs the database, it will report the error.
+        with suppress(Error):
             found = {alias: applied_index(connections[alias]) for alias in replicated_aliases()}
             headers[HEADER] = {alias: index for alias, index in found.items() if index < math.inf}
 
 
 @task_prerun.connect
-def come_as_far(task: Any = None, **kwargs: Any) -> None:
-    """Wait for it, as long as a write would."""
+def wait_for_applied_indexes(task: Any = None, **kwargs: Any) -> None:
+    """Wait for the sender's indexes. After `COMMIT_TIMEOUT_S`, warn and let the task run."""
     seen = (getattr(task.request, "headers", None) or {}).get(HEADER) or {}
     for alias, index in seen.items():
         if alias not in replicated_aliases():
             continue
         if not wait_applied(connections[alias], index, get_settings().commit_timeout_s):
             logger.warning(
-                "The task %s runs on old data: its sender had seen entry %d of the database %r, which has not "
-                "reached this machine in time. See why: manage.py raftctl status",
+                "The task %s runs on old data: its sender had seen entry %d of the database %r, "
+                "which has not reached this machine in time. See why: manage.py raftctl status",
                 task.name,
                 index,
                 alias,

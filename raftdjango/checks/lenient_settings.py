@@ -1,0 +1,68 @@
+"""Reads the settings without raising, so that one mistake hides no other from the checks."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings as django_settings
+
+from raftdjango import conf
+from raftdjango.checks.validators import (
+    VALIDATORS,
+    listen_problem,
+    url_problem,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+class LenientSettings:
+    """The setting `RAFTDJANGO`, with the default in the place of each missing or invalid value."""
+
+    def __init__(self) -> None:
+        raw = getattr(django_settings, "RAFTDJANGO", None)
+        self.is_dictionary = raw is None or isinstance(raw, dict)
+        self.raw: dict[str, Any] = dict(raw) if isinstance(raw, dict) else {}
+        self.valid = {
+            key: self.raw[key]
+            for key, (is_valid, _) in VALIDATORS.items()
+            if key in self.raw and is_valid(self.raw[key])
+        }
+        """The items of `raw` whose key is known and whose value is valid."""
+        defaults = conf.Settings()
+        self.node_id = str(
+            self.valid.get("NODE_ID") or os.environ.get(conf.NODE_ID_VARIABLE) or defaults.node_id
+        )
+        self.nodes: dict[Any, Any] = self.valid.get("NODES") or {self.node_id: conf.DEFAULT_URL}
+        self.election_timeout_ms = int(
+            self.valid.get("ELECTION_TIMEOUT_MS", defaults.election_timeout_ms)
+        )
+        self.heartbeat_ms = int(self.valid.get("HEARTBEAT_MS", defaults.heartbeat_ms))
+        self.commit_timeout_s = float(self.valid.get("COMMIT_TIMEOUT_S", defaults.commit_timeout_s))
+        self.secret = str(self.valid.get("SECRET", ""))
+        self.listen = str(self.valid.get("LISTEN", ""))
+
+    def data_dir(self) -> Path | None:
+        """Return `DATA_DIR` or its default, or None if its value is invalid."""
+        if "DATA_DIR" in self.raw:
+            return Path(self.valid["DATA_DIR"]).absolute() if "DATA_DIR" in self.valid else None
+        aliases = [alias for alias in conf.replicated_aliases() if database_file(alias)]
+        return (
+            conf.database_path(aliases[0]).parent / "raft" if aliases else Path("raft").absolute()
+        )
+
+    def addresses(self) -> Iterator[tuple[str, str]]:
+        """Yield each well-formed address as a pair of its place in the setting and its URL."""
+        for node_id, url in self.nodes.items():
+            if not url_problem(url):
+                yield f"NODES[{node_id!r}]", url
+        if self.listen and not listen_problem(self.listen):
+            yield "LISTEN", f"//{self.listen}"
+
+
+def database_file(alias: str) -> str:
+    """Return the `NAME` of a database as a string, which is empty if `NAME` is missing."""
+    return str(django_settings.DATABASES[alias].get("NAME") or "")

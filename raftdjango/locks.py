@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
-__all__ = ["leader_only", "lock"]
+__all__ = ["HeldLock", "leader_only", "lock"]
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -22,8 +22,10 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.node.snapshots.uploaded import no_room
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.plain_sqlite import find_damage, make_ordinary, rewrite_triggers
+from raftdjango.sql.quoting import quote
+from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
-from raftdjango.system_tables.schema import PREFIX, STATE, quote, strangers
+from raftdjango.system_tables.schema import PREFIX, STATE, strangers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -139,16 +141,14 @@ def _obstacles(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[s
         }
     virtual = virtual_tables(copy)
     shadows = shadow_tables(virtual)
-    for name, sql in copy.execute(
-        "SELECT name, sql FROM main.sqlite_master WHERE sql NOT NULL AND type <> 'trigger'"
-        " AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name"
-    ).fetchall():
-        if reason := worker.only_here(sql):
-            yield f"{name}: {reason}"
-    for name, sql in copy.execute(
-        "SELECT name, sql FROM main.sqlite_master WHERE type = 'table'"
-        " AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name"
-    ).fetchall():
+    declared = sorted(
+        (each for each in objects(copy, "table", "index", "view") if not each.is_internal),
+        key=lambda each: each.name,
+    )
+    for each in declared:
+        if reason := worker.only_here(each.sql):
+            yield f"{each.name}: {reason}"
+    for name, sql in [(each.name, each.sql) for each in declared if each.type == "table"]:
         if name in virtual:
             module = sql.upper().partition("USING")[2].split("(")[0].strip().lower()
             if module not in MODULES:

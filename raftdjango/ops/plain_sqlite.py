@@ -11,8 +11,9 @@ import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
-from raftdjango.sql.pinning import has_word
-from raftdjango.system_tables.schema import KEY, TABLES, has_table, has_tables, quote
+from raftdjango.sql.quoting import quote
+from raftdjango.sql.schema import has_table, objects
+from raftdjango.system_tables.schema import KEY, TABLES, has_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,11 +33,9 @@ def make_ordinary(connection: sqlite3.Connection) -> None:
 
 def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], str]) -> None:
     """Pass the SQL of each trigger through `rewrite`, and recreate a trigger if it changes."""
-    for name, sql in connection.execute(
-        "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger' ORDER BY rowid"
-    ).fetchall():
-        if (rewritten := rewrite(sql)) != sql:
-            connection.execute(f"DROP TRIGGER main.{quote(name)}")
+    for trigger in objects(connection, "trigger"):
+        if (rewritten := rewrite(trigger.sql)) != trigger.sql:
+            connection.execute(f"DROP TRIGGER main.{quote(trigger.name)}")
             connection.execute(rewritten)
 
 
@@ -48,11 +47,13 @@ def _raise_sequences(connection: sqlite3.Connection) -> None:
     """
     if not has_table(connection, "sqlite_sequence"):
         return
-    for name, next_key, sql in connection.execute(
-        f"SELECT table_name, next_key, sql FROM main.{KEY} JOIN main.sqlite_master"
-        " ON type = 'table' AND name = table_name"
+    counted = {
+        table.name for table in objects(connection, "table") if table.declares("AUTOINCREMENT")
+    }
+    for name, next_key in connection.execute(
+        f"SELECT table_name, next_key FROM main.{KEY}"
     ).fetchall():
-        if not has_word(sql, "autoincrement"):
+        if name not in counted:
             continue
         changed = connection.execute(
             "UPDATE main.sqlite_sequence SET seq = max(CAST(seq AS INTEGER), ?) WHERE name = ?",

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import requests
 from django.utils.translation import gettext
 
-from raftcore.starting import align
+from raftcore import align
 from raftcore.storage.errors import StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.applier import open_database
 from raftdjango.sql.digests import user_tables
-from raftdjango.system_tables.schema import quote
+from raftdjango.sql.quoting import quote
+from raftdjango.sql.schema import read_table
 
 if TYPE_CHECKING:
     import sqlite3
@@ -38,47 +39,44 @@ def table_changes(database: Path, new: Path) -> list[TableChange]:
         connection.execute("BEGIN")  # All counts come from one snapshot.
         after, before = _columns_by_table(connection, "main"), _columns_by_table(connection, "old")
         found = [
-            _table_change(connection, name, before, after) for name in sorted({*before, *after})
+            _table_change(connection, name, before.get(name), after.get(name))
+            for name in sorted({*before, *after})
         ]
         return [change for change in found if change is not None]
 
 
-def _columns_by_table(
-    connection: sqlite3.Connection, schema: str
-) -> dict[str, tuple[tuple[str, int], ...]]:
-    """Return each table's columns, each with its position in the primary key (0 if it is not in
-    it).
-    """
+def _columns_by_table(connection: sqlite3.Connection, schema: str) -> dict[str, dict[str, int]]:
+    """Return each table's columns, each with its rank in the primary key (0 if it is not in it)."""
+    tables = (
+        read_table(connection, name, database=schema) for name in user_tables(connection, schema)
+    )
     return {
-        name: tuple(
-            connection.execute(
-                "SELECT name, pk FROM pragma_table_xinfo(?, ?) WHERE NOT hidden", (name, schema)
-            )
-        )
-        for name in user_tables(connection, schema)
+        table.name: {column.name: column.key_rank for column in table.columns}
+        for table in tables
+        if table is not None
     }
 
 
 def _table_change(
     connection: sqlite3.Connection,
     name: str,
-    before: dict[str, tuple[tuple[str, int], ...]],
-    after: dict[str, tuple[tuple[str, int], ...]],
+    before: dict[str, int] | None,
+    after: dict[str, int] | None,
 ) -> TableChange | None:
     def count(schema: str) -> int:
         sql = f"SELECT count(*) FROM {schema}.{quote(name)}"
         return int(connection.execute(sql).fetchone()[0])
 
-    if name not in after:
+    if after is None:
         return TableChange(name, count("old"), None)
-    if name not in before:
+    if before is None:
         return TableChange(name, None, count("main"))
     rows_before, rows_after = count("old"), count("main")
-    key = [quote(column) for column, key_position in after[name] if key_position]
-    if sorted(before[name]) != sorted(after[name]) or not key:
+    key = [quote(column) for column, key_rank in after.items() if key_rank]
+    if before != after or not key:
         return TableChange(name, rows_before, rows_after)
     same = " AND ".join(f"o.{column} = n.{column}" for column in key)
-    rest = [quote(column) for column, key_position in after[name] if not key_position]
+    rest = [quote(column) for column, key_rank in after.items() if not key_rank]
     # BINARY, because a column's own collation may consider two different texts equal.
     differ = " OR ".join(f"n.{column} IS NOT o.{column} COLLATE BINARY" for column in rest) or "0"
     common, changed = connection.execute(

@@ -1,4 +1,4 @@
-"""Locks: one holder at a time, in the order of the line, lost ones are noticed, dead ones make room."""
+"""Named locks have one holder at a time, in queue order, and expire if they are not renewed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.backend.models import Account
 
 
 def place(name: str = "report", lease_s: float = 15.0) -> HeldLock:
-    """A place in the line that no process renews."""
+    """Take a place in the queue that no thread renews."""
     held = HeldLock(name, using="default", lease_s=lease_s)
     held.join()
     return held
@@ -144,7 +144,7 @@ class TestConfirm(TransactionTestCase):
         assert not Account.objects.exists()
 
     def test_a_lock_lost_between_confirm_and_commit(self) -> None:
-        """The log decides, whatever the block saw."""
+        """The applier rejects the commit, although the transaction saw the lock as held."""
         old = place()
         with (
             overtaken(LockPlace.objects.all().delete),
@@ -173,7 +173,7 @@ class TestConfirm(TransactionTestCase):
 
 
 class TestInATest(TestCase):
-    """Under Django's `TestCase`, whose transaction no other thread can write to."""
+    """Locks work under Django's `TestCase`, during whose transaction no other thread can write."""
 
     def test_a_lock_works_inside_a_test_case(self) -> None:
         with lock("report"):

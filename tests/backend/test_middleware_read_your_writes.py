@@ -1,4 +1,4 @@
-"""A client sees its writes on every machine: it carries their place in the log."""
+"""A client sees its writes on every machine, because it carries their log index."""
 
 from __future__ import annotations
 
@@ -238,7 +238,7 @@ def test_recorders_may_be_nested() -> None:
 
 @committed
 def test_without_a_database_of_a_cluster_nothing_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its node has never run: what is asked for cannot be of it."""
+    """If the raftnode has never run, a token cannot be of this machine's cluster."""
     from raftdjango.middleware import read_your_writes
 
     monkeypatch.setattr(read_your_writes, "STATE_SQL", "SELECT 1 FROM nowhere")

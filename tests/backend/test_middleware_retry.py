@@ -1,4 +1,4 @@
-"""Requests that were beaten are answered anew, where that can do no harm."""
+"""`RetryMiddleware` runs a view again after a conflict, if that is harmless."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def api(request: Request) -> Response:
 
 
 def remember(request: HttpRequest) -> HttpResponse:
-    """Changes everything that a request brings along."""
+    """Change the request's mutable state, which a retry has to restore."""
     session = request.session
     runs.append((session.get("count", 0), request.user.username, hasattr(request, "seen")))
     session["count"] = session.get("count", 0) + 1

@@ -207,7 +207,7 @@ class Other:
 
 
 def test_a_method_of_an_object() -> None:
-    """Such as `admin.site.login`."""
+    """A view may be a bound method, such as `admin.site.login`."""
     retry_on_conflict(Other().method)
     assert retry_choice(Other().method, "POST")
 

@@ -1,4 +1,4 @@
-"""A request is not answered anew where that could do harm, and finds itself as it was where it is."""
+"""A view is not retried if that could do harm, and a retried view finds its request unchanged."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def in_another_thread(request: HttpRequest) -> HttpResponse:
 
 
 def in_a_thread_of_its_own(request: HttpRequest) -> HttpResponse:
-    """Begun as the docs say."""
+    """Write in a thread that runs in a copy of the request's context."""
 
     def write() -> None:
         deposit()
@@ -82,7 +82,7 @@ async def only_reading(request: HttpRequest) -> HttpResponse:
 
 @retry_on_conflict
 def touching(request: HttpRequest) -> HttpResponse:
-    """Changes all that a request brings along, whatever Django thinks of that."""
+    """Change all of the request's state, even the parts that Django makes immutable."""
     form: Any = request.POST
     query: Any = request.GET
     user: Any = request.user
@@ -113,7 +113,7 @@ def touching(request: HttpRequest) -> HttpResponse:
 
 
 class Before:
-    """A middleware that has had a look at all of it."""
+    """A middleware that has used the request's state before `RetryMiddleware` saves it."""
 
     trails: list[Any] = []
     parse = True

@@ -1,4 +1,4 @@
-"""Requests are answered anew below real servers, whose requests hold what cannot be copied."""
+"""Views are retried under real servers, whose requests hold objects that cannot be copied."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def add(request: HttpRequest) -> HttpResponse:
 
 
 def show(request: HttpRequest) -> HttpResponse:
-    """Shows the messages, which takes them away, and loses in its first run."""
+    """Show the messages, which consumes them, and have a conflict in the first attempt."""
     shown = ", ".join(map(str, messages.get_messages(request)))
     Tag.objects.get_or_create(slug=f"shown {Tag.objects.count()}")
     Account.objects.filter(name="ada").update(balance=F("balance") + 1)
@@ -76,7 +76,7 @@ class Quiet(WSGIRequestHandler):
 
 
 class Browser:
-    """Asks a server that answers in this thread, and keeps cookies."""
+    """A client that keeps cookies, for a server that answers in this thread."""
 
     def __init__(self) -> None:
         self.cookies: SimpleCookie = SimpleCookie()

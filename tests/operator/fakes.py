@@ -1,4 +1,4 @@
-"""A raftnode that answers `status` with what a test says, or not at all."""
+"""A fake raftnode that answers `status` as a test chooses, or does not answer."""
 
 from __future__ import annotations
 
@@ -71,17 +71,16 @@ TOLD_STATUS: dict[str, Any] = {
         {**LEADER_STATUS["members"][2], "lag": 0, "last_contact_ms": 4100},
     ],
 }
-"""A follower whose leader was last heard to tell 4 seconds ago."""
+"""The status of a follower whose leader last reported on the members 4 seconds ago."""
 
 
 class FakeClient:
-    """Only what a status needs of `NodeClient`."""
+    """A `NodeClient` that has only `status`."""
 
     def __init__(self, status: dict[str, Any] | None) -> None:
         self._status = status
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:
-        """The test's answer."""
         if self._status is None:
             raise ClusterUnavailable("Nothing was written: no raftnode answers at /x/node.sock")
         return self._status
@@ -89,10 +88,7 @@ class FakeClient:
 
 @contextmanager
 def raftnode_says(status: dict[str, Any] | None, alias: str = "default") -> Iterator[None]:
-    """Have the raftnode of one alias give this status; None: it does not answer.
-
-    Writes go their usual way.
-    """
+    """Make the raftnode of one alias give this status, or no answer for None. Writes still work."""
     before = status_module.node_client
 
     def client(asked: str) -> Any:

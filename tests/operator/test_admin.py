@@ -37,7 +37,7 @@ class ClusterPageTests(TestCase):
         return response.content.decode()
 
     def first_group(self, status: dict[str, Any] | None) -> str:
-        """The page's part about `default`, tags removed."""
+        """Return the text of the page's section about `default`, without tags."""
         section = self.page(status).split("<section")[1]
         return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", section))
 

@@ -35,14 +35,14 @@ pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 
 
 def replicated(**options: Any) -> dict[str, Any]:
-    """One replicated entry of DATABASES."""
+    """Return an entry of `DATABASES` for a replicated database."""
     return {"ENGINE": conf.ENGINE, "NAME": "/tmp/a.sqlite3", **options}
 
 
 def found(
     raft: Any, databases: dict[str, Any] | None = None, *, deploy: bool = False
 ) -> dict[str, CheckMessage]:
-    """Messages of all checks of the setting by their id, without the prefix."""
+    """Run the checks on these settings, and return the messages by id, such as "E001"."""
     databases = databases or {"default": replicated()}
     with override_settings(RAFTDJANGO=raft, DATABASES=databases):
         messages = [
@@ -282,7 +282,7 @@ class TestDeployment:
 def test_a_database_that_is_closed_to_this_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Root, as which tests may run, may use every file."""
+    """The permissions are faked, because tests may run as root, who may use every file."""
     path = tmp_path / "a.sqlite3"
     path.touch()
     monkeypatch.setattr(file_permissions, "_may", lambda place, needed: place != path)
@@ -316,7 +316,7 @@ def test_every_id_is_documented_and_no_other() -> None:
 def test_check_reports_bad_settings_without_a_traceback(
     tmp_path: Path, arguments: list[str]
 ) -> None:
-    """The whole way: `conf` raises on such settings, and the command must not fall over it."""
+    """`conf` raises on such settings, and `manage.py check` must still report them."""
     (tmp_path / "bad_settings.py").write_text(
         "from tests.settings import *\n"
         "RAFTDJANGO = {'NODES': {'n2': 'nowhere'}, 'COLOUR': 'red', 'HEARTBEAT_MS': 'often'}\n"
@@ -384,5 +384,7 @@ class TestMiddleware:
 
 
 def test_levels_match_ids() -> None:
-    for message in found({"NODES": PEERS, "HEARTBEAT_MS": 400}, deploy=True).values():
+    messages = found({"NODES": PEERS, "HEARTBEAT_MS": 400}, deploy=True)
+    assert {number[0] for number in messages} == {"E", "W"}
+    for message in messages.values():
         assert isinstance(message, Error) == str(message.id).startswith("raftdjango.E")

@@ -1,4 +1,4 @@
-"""`manage.py dbshell`: a look at this machine's file, beside its raftnode, and never a write to it."""
+"""`manage.py dbshell` reads this machine's database file, and cannot write to it."""
 
 from __future__ import annotations
 

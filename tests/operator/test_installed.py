@@ -1,4 +1,4 @@
-"""The engine without its application: no check can run, so the connection says it."""
+"""Without the app in `INSTALLED_APPS` no check runs, so the connection reports the mistake."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db.utils import ConnectionHandler
 
-from raftdjango import client
+from raftdjango.client import registry
 from raftdjango.conf import ENGINE
 
 
 @pytest.fixture
 def connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConnectionHandler:
-    """A database that is not in test mode, as the suite's are."""
-    monkeypatch.setattr(client, "_factories", {})
+    """Return connections to a database that, unlike those of the suite, is not in test mode."""
+    monkeypatch.setattr(registry, "_factories", {})
     return ConnectionHandler({"default": {"ENGINE": ENGINE, "NAME": tmp_path / "db.sqlite3"}})
 
 

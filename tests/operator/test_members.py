@@ -1,4 +1,4 @@
-"""What `raftctl` and the admin propose, and refuse before anything has changed."""
+"""`raftctl` and the admin propose changes of the members, and refuse harmful ones beforehand."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 
 
 def cluster(**changes: dict[str, Any]) -> dict[str, Any]:
-    """Three members in step, `changes` by node; the leader answers."""
+    """Return the leader's status for three healthy members, with `changes` to their rows by id."""
     rows = [
         {
             **row,
@@ -46,7 +46,7 @@ WAITING = {"cluster_id": None, "not_ready_reason": "it waits to be let in"}
 
 @pytest.fixture(autouse=True)
 def proposed(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
-    """What was proposed; nothing comes of it, and nothing is waited for."""
+    """Collect the proposed entries instead of committing them, and do not wait for their result."""
     bodies: list[Any] = []
     monkeypatch.setattr(members, "propose", lambda alias, body: bodies.append(body))
     monkeypatch.setattr(members, "RESULT_TIMEOUT_S", 0)
@@ -137,7 +137,7 @@ def test_what_does_not_come_in_time_is_said(proposed: list[Any]) -> None:
 
 
 def test_members_are_those_of_all_databases(proposed: list[Any]) -> None:
-    """What may not be done in one is done in none; what was done in one before is done in the rest."""
+    """A refusal in one database stops all. A change that one already has is made in the others."""
 
     def remove(other: dict[str, Any]) -> None:
         with raftnode_says(cluster()), raftnode_says(other, alias="other"):

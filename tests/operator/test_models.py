@@ -1,4 +1,4 @@
-"""The read-only models, and the router that sends `ReplicatedModel` home."""
+"""The read-only models of the system tables, and `ReplicatedRouter`."""
 
 from __future__ import annotations
 

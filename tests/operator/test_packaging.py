@@ -16,7 +16,7 @@ BUILD = "import sys; from setuptools import build_meta as b; print(getattr(b, sy
 
 @pytest.fixture
 def copy(tmp_path: Path) -> Path:
-    """The sources alone: a build leaves folders behind."""
+    """Copy the sources, because a build leaves folders behind."""
     target = tmp_path / "copy"
     target.mkdir()
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
@@ -27,7 +27,7 @@ def copy(tmp_path: Path) -> Path:
 
 
 def build(copy: Path, hook: str) -> set[str]:
-    """Build, with warnings as errors; the names in the wheel."""
+    """Build a wheel with warnings as errors, and return the names of its files."""
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", BUILD, hook, str(copy)],
         cwd=copy,

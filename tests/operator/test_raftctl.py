@@ -27,14 +27,14 @@ pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 
 @pytest.fixture(autouse=True)
 def not_ready(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """What the other nodes say of themselves; none of these tests has any."""
+    """Return the dictionary that stands in for asking the other members why they are not ready."""
     reasons: dict[str, str] = {}
     monkeypatch.setattr(status_text, "not_ready_reasons", lambda members, timeout_s: reasons)
     return reasons
 
 
 def raftctl(*arguments: str) -> str:
-    """What the command prints."""
+    """Run the command, and return its output."""
     out = io.StringIO()
     call_command("raftctl", *arguments, stdout=out, no_color=True)
     return out.getvalue()
@@ -91,7 +91,7 @@ def test_follower_shows_what_its_leader_said_and_when() -> None:
 
 
 def test_member_that_a_new_leader_has_not_heard_of() -> None:
-    """What the last leader knew of it is not repeated as if it were news."""
+    """The status does not present the previous leader's knowledge of the member as current."""
     unheard = {"role": None, "match_index": None, "lag": None, "last_contact_ms": None}
     rows = [*LEADER_STATUS["members"][:2], {**LEADER_STATUS["members"][2], **unheard}]
     with raftnode_says({**LEADER_STATUS, "members": rows}):
@@ -219,7 +219,7 @@ def test_an_option_before_the_verb_is_not_forgotten(arguments: list[str]) -> Non
     "arguments", [[], ["dance"], ["status", "--database", "plain"], ["status", "--timeout", "0.1"]]
 )
 def test_shell_sees_exit_code_2(arguments: list[str], tmp_path: Path) -> None:
-    """Wrong usage, and a raftnode that is not there; without a traceback."""
+    """Wrong usage and a missing raftnode both exit with 2 and print no traceback."""
     environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "demo_site.settings"}
     done = subprocess.run(
         [sys.executable, "manage.py", "raftctl", *arguments],

@@ -1,4 +1,4 @@
-"""Databases as a cluster and as stock Django leave them."""
+"""Builds database files as a raftnode and as stock Django leave them."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ DELETE FROM shop_item WHERE id = 9;
 
 
 def stock_database(path: Path, more: str = "") -> Path:
-    """As Django's own backend leaves it."""
+    """Create a database as Django's own backend would, and run the SQL `more` in it."""
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(SCHEMA + more)
     return path
 
 
 def cluster_database(path: Path, more: str = "") -> Path:
-    """As a raftnode leaves it, at index 7."""
+    """Create a raftnode's database at applied index 7, and run the SQL `more` in it."""
     with closing(open_database(path)) as connection:
         Applier(connection).prepare()
         connection.executescript(SCHEMA)
@@ -36,6 +36,6 @@ def cluster_database(path: Path, more: str = "") -> Path:
 
 
 def rows(path: Path, sql: str) -> list[tuple[object, ...]]:
-    """What a query gives."""
+    """Return the rows of a query on a database file."""
     with closing(sqlite3.connect(path)) as connection:
         return connection.execute(sql).fetchall()

@@ -1,4 +1,4 @@
-"""A file on its way into a cluster: adapted, or refused with all reasons; what it would change."""
+"""An ordinary file is made replicable, or is refused with all reasons at once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.ops.databases import cluster_database, rows, stock_database
 
 @pytest.fixture(autouse=True)
 def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A connection as the project has it, with a function of its own."""
+    """Stand in for the connection of a project that has registered the SQL function `shout`."""
 
     class Worker:
         made_by_user = frozenset({"shout"})
@@ -104,7 +104,7 @@ def test_what_is_in_a_log_beside_it_comes_too(tmp_path: Path) -> None:
 
 
 def test_pages_are_of_the_cluster_s_size(tmp_path: Path) -> None:
-    """To write the file anew takes long, and every writer would wait for it."""
+    """Changing the page size takes long, and writers would wait for it if the applier did it."""
     source = stock_database(tmp_path / "db")
     with closing(sqlite3.connect(source)) as old:
         old.execute("PRAGMA page_size = 1024")
@@ -127,7 +127,7 @@ def test_a_node_s_own_file_comes_without_what_is_the_node_s(tmp_path: Path) -> N
 
 
 def test_no_two_files_are_equal(tmp_path: Path) -> None:
-    """One that has become the database is removed, while another entry may name the next."""
+    """A node deletes a file once it is the database, so each restore needs a digest of its own."""
     source = stock_database(tmp_path / "db")
     contents = set()
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""`raftctl backup`: what is in the file, and what is said where there can be none."""
+"""`raftctl backup` writes an ordinary database, or says why it cannot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups in one of the project's storages: whole, under the name that was asked for, or not at all."""
+"""A backup in a storage is complete and has the requested name, or does not exist."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def quiet(done: int, total: int) -> None:
 
 
 class Damaging(FileSystemStorage):
-    """Loses the end of what it is given."""
+    """A storage that drops the last byte of each file."""
 
     def _save(self, name: str, content: Any) -> str:
         name = super()._save(name, content)

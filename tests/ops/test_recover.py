@@ -1,14 +1,16 @@
-"""`raftctl recover`: ended at any step, the next run finishes it, and nothing that the log held is lost."""
+"""`raftctl recover` loses no entry of the log, and a second run finishes an interrupted one."""
 
 from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftcore.storage.wal import WriteAheadLog
 from raftdjango.node.errors import StartRefused
 from raftdjango.ops import recover as recovering
 from raftdjango.ops.errors import CommandRefused
@@ -19,7 +21,7 @@ from tests.node.test_compaction import Notes
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    """Of three, of which all are down; n1 is what is left."""
+    """Yield a cluster of three crashed nodes, of which n1 is to be recovered."""
     with Cluster(3) as cluster:
         cluster.start()
         cluster.leader()
@@ -53,7 +55,7 @@ def assert_goes_on(cluster: Cluster) -> None:
 def test_ended_in_the_middle_it_is_finished_by_the_next_run(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
-    """Before the database belongs to the new cluster, and before each of the folders moves."""
+    """The command fails before it writes the cluster id, before each rename, or before the sync."""
     renamed: list[Path] = []
 
     def end(*arguments: Any) -> Any:
@@ -80,14 +82,15 @@ def test_ended_in_the_middle_it_is_finished_by_the_next_run(
 
 
 def test_what_the_log_alone_holds_comes_too(cluster: Cluster, tmp_path: Path) -> None:
-    """A database that a power cut has set back, and entries that no majority had confirmed."""
+    """The log may be ahead of the database, after a power cut or by uncommitted entries."""
     for path in cluster.folder.glob("n1.db*"):
         path.unlink()
     with pytest.raises(CommandRefused, match="no database of a cluster"):
         read_surviving_state(GROUP)
     shutil.copy(cluster.database("n2"), cluster.database("n1"))
     found = read_surviving_state(GROUP)
-    assert found.last_index >= found.applied_index
+    with closing(WriteAheadLog.open(cluster.settings("n1").group_dir(GROUP) / "log")) as log:
+        assert found.last_index == max(log.last_index, found.applied_index)
     assert found.last_term > 0
     assert set(found.others) == {"n2", "n3"}
     left = run()

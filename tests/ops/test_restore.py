@@ -62,7 +62,7 @@ def test_a_majority_of_the_voters_has_it_first(
 
 
 def test_ctrl_c_waits_for_no_silent_member() -> None:
-    """A pool would, and its threads would keep the process from ending."""
+    """The threads of a pool would keep the process from exiting."""
     code = """
 import os, signal, threading
 from raftdjango.ops.parallel import map_in_threads

@@ -1,4 +1,4 @@
-"""A worker whose machine has no raftnode: waits for one that is restarted, not for one that never was."""
+"""A worker without a raftnode waits for one that is restarting, but not for one never started."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.client import node_down as absence
+from raftdjango.client import node_down
 from raftdjango.client import socket as client_socket
 from raftdjango.client.node_down import GRACE_S, RESTART_S
 from raftdjango.client.socket import SocketClient
@@ -32,7 +32,7 @@ wall_clock = time.time  # noqa: TID251 - files have its times
 
 
 class Clock:
-    """Time that passes only by sleeping."""
+    """A clock that advances only when code sleeps."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -54,19 +54,19 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in (client_socket, absence):
+    for module in (client_socket, node_down):
         monkeypatch.setattr(module, "time", clock)
     return clock
 
 
 @pytest.fixture
 def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
-    monkeypatch.chdir(tmp_path)  # a socket's name has few bytes
+    monkeypatch.chdir(tmp_path)  # The length of a socket's path is limited.
     return Settings(nodes={"n1": "http://127.0.0.1:1"}, data_dir=Path("raft"))
 
 
 def ask(settings: Settings, *, timeout_s: float = TIMEOUT_S) -> str:
-    """Propose; what the error says."""
+    """Propose a command, and return the message of the resulting `ClusterUnavailable`."""
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
     with pytest.raises(ClusterUnavailable) as caught:
         client.propose(b"id", b"command", timeout_s=timeout_s)
@@ -113,8 +113,8 @@ def test_the_lock_file_records_when_a_raftnode_ended(settings: Settings) -> None
     assert wall_clock() - (settings.data_dir / "lock").stat().st_mtime < RESTART_S
 
 
-def test_a_block_waits_once(clock: Clock, settings: Settings) -> None:
-    """Its request for a lock raises, so that the commit does not wait for a raftnode again."""
+def test_a_transaction_waits_once(clock: Clock, settings: Settings) -> None:
+    """The request for the write lock raises, so the commit does not wait for a raftnode again."""
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
     with pytest.raises(ClusterUnavailable, match="no raftnode answers"):
         client.lock(LockRequest(proposal_id=b"id"), timeout_s=TIMEOUT_S)

@@ -8,16 +8,16 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Batch(_message.Message):
-    __slots__ = ("raft", "forwards", "answers", "fragment", "forming", "facts", "behind", "later", "turns", "copy", "join", "identity", "members")
+    __slots__ = ("raft", "forwards", "answers", "fragment", "bootstrap_nodes", "facts", "payload_lengths", "newer_raft", "locks", "copy", "join", "identity", "members")
     RAFT_FIELD_NUMBER: _ClassVar[int]
     FORWARDS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_FIELD_NUMBER: _ClassVar[int]
     FRAGMENT_FIELD_NUMBER: _ClassVar[int]
-    FORMING_FIELD_NUMBER: _ClassVar[int]
+    BOOTSTRAP_NODES_FIELD_NUMBER: _ClassVar[int]
     FACTS_FIELD_NUMBER: _ClassVar[int]
-    BEHIND_FIELD_NUMBER: _ClassVar[int]
-    LATER_FIELD_NUMBER: _ClassVar[int]
-    TURNS_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_LENGTHS_FIELD_NUMBER: _ClassVar[int]
+    NEWER_RAFT_FIELD_NUMBER: _ClassVar[int]
+    LOCKS_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
@@ -26,16 +26,16 @@ class Batch(_message.Message):
     forwards: _containers.RepeatedCompositeFieldContainer[Forward]
     answers: _containers.RepeatedCompositeFieldContainer[ForwardAnswer]
     fragment: Fragment
-    forming: _containers.RepeatedCompositeFieldContainer[Node]
+    bootstrap_nodes: _containers.RepeatedCompositeFieldContainer[Node]
     facts: MemberFacts
-    behind: _containers.RepeatedScalarFieldContainer[int]
-    later: _containers.RepeatedScalarFieldContainer[bytes]
-    turns: _containers.RepeatedCompositeFieldContainer[LockMessage]
+    payload_lengths: _containers.RepeatedScalarFieldContainer[int]
+    newer_raft: _containers.RepeatedScalarFieldContainer[bytes]
+    locks: _containers.RepeatedCompositeFieldContainer[LockMessage]
     copy: CopyPart
     join: Join
     identity: NodeIdentity
     members: Members
-    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., forming: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., behind: _Optional[_Iterable[int]] = ..., later: _Optional[_Iterable[bytes]] = ..., turns: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ...) -> None: ...
+    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ...) -> None: ...
 
 class Members(_message.Message):
     __slots__ = ("index", "rows")
@@ -57,14 +57,14 @@ class Members(_message.Message):
     def __init__(self, index: _Optional[int] = ..., rows: _Optional[_Iterable[_Union[Members.Row, _Mapping]]] = ...) -> None: ...
 
 class NodeIdentity(_message.Message):
-    __slots__ = ("cluster", "logged", "forming")
+    __slots__ = ("cluster", "logged", "nodes_digest")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     LOGGED_FIELD_NUMBER: _ClassVar[int]
-    FORMING_FIELD_NUMBER: _ClassVar[int]
+    NODES_DIGEST_FIELD_NUMBER: _ClassVar[int]
     cluster: bytes
     logged: bytes
-    forming: bytes
-    def __init__(self, cluster: _Optional[bytes] = ..., logged: _Optional[bytes] = ..., forming: _Optional[bytes] = ...) -> None: ...
+    nodes_digest: bytes
+    def __init__(self, cluster: _Optional[bytes] = ..., logged: _Optional[bytes] = ..., nodes_digest: _Optional[bytes] = ...) -> None: ...
 
 class Node(_message.Message):
     __slots__ = ("id", "url")

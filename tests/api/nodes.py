@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -127,10 +126,3 @@ async def running(*nodes: Node) -> AsyncIterator[tuple[Node, ...]]:
         for node in nodes:
             if node.server is not None:
                 await node.stop()
-
-
-async def until(condition: Callable[[], object], timeout_s: float = 10.0) -> None:
-    """Wait for a condition, looking again whenever the loop has turned."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.002)

@@ -51,14 +51,14 @@ def joined(pieces: Iterable[bytes], assembly: Assembly | None = None) -> list[Pe
     return items
 
 
-@pytest.mark.parametrize("named", [False, True])
+@pytest.mark.parametrize("with_digest", [False, True])
 @pytest.mark.parametrize("piece_bytes", [1, 7, 1000, batches.PIECE_BYTES])
 def test_both_forms_give_the_same_items(
-    named: bool, piece_bytes: int, monkeypatch: pytest.MonkeyPatch
+    with_digest: bool, piece_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "PIECE_BYTES", piece_bytes)
     assert decode_batch(Batch.FromString(encode_batch(ITEMS))) == ITEMS
-    assert joined(cut(ITEMS, named=named)) == ITEMS
+    assert joined(cut(ITEMS, with_digest=with_digest)) == ITEMS
 
 
 def test_entries_and_commands_of_many_pieces() -> None:
@@ -81,8 +81,8 @@ def test_forwards_before_entries_keep_what_is_theirs() -> None:
 
 def test_pieces_that_come_again_or_leave_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "PIECE_BYTES", 1000)
-    pieces = [Batch.FromString(piece).fragment for piece in cut(ITEMS, named=True)]
-    others = [Batch.FromString(piece).fragment for piece in cut([*ITEMS, *ITEMS], named=True)]
+    pieces = [Batch.FromString(piece).fragment for piece in cut(ITEMS, with_digest=True)]
+    others = [Batch.FromString(piece).fragment for piece in cut([*ITEMS, *ITEMS], with_digest=True)]
     assembly = Assembly(1 << 20)
     for piece in (pieces[0], pieces[1], others[0], pieces[1]):
         assert assembly.add(piece) is None
@@ -98,9 +98,9 @@ def test_pieces_that_come_again_or_leave_a_gap(monkeypatch: pytest.MonkeyPatch) 
 def test_nothing_else_passes_for_a_large_batch() -> None:
     whole = Batch.FromString(next(cut(ITEMS))).fragment.data
     bad = [whole[:size] for size in (1, HEAD_BYTES, HEAD_BYTES + 5, len(whole) - 1)]
-    for behind in ([], [3], [3, 0, 0], [2**63] * 2):
+    for lengths in ([], [3], [3, 0, 0], [2**63] * 2):
         batch = Batch.FromString(encode_batch([append(b"", b"")]))
-        batch.behind.extend(behind)
+        batch.payload_lengths.extend(lengths)
         head = batch.SerializeToString()
         bad.append(len(head).to_bytes(HEAD_BYTES, "big") + head + b"abc")
     for data in [*bad, whole + b"x"]:

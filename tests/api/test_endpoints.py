@@ -22,7 +22,8 @@ from raftdjango.node.transport.signing import PeerIdentity
 from raftdjango.node.transport.transport import copy_path, messages_path
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller, refusal, still_serves, with_node
-from tests.api.nodes import GROUP, Node, make_node, running, until
+from tests.api.nodes import GROUP, Node, make_node, running
+from tests.waiting import await_until
 
 
 class TestMessages:
@@ -155,7 +156,7 @@ class TestMessages:
 
     def test_a_peer_that_may_not_take_part_is_told_why_signed(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            body = encode_batch([HEARTBEAT], forming=(("n1", "u1"), ("n2", "u2")))
+            body = encode_batch([HEARTBEAT], bootstrap_nodes=(("n1", "u1"), ("n2", "u2")))
             n1.identity = PeerIdentity("n1", forming=b"other", incarnation=b"i" * 16)
             response = n1.post(body)
             assert refusal(response) == (403, "different_nodes")
@@ -209,7 +210,7 @@ def test_two_nodes_on_real_sockets_need_no_project_middleware(settings: Any) -> 
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n1.transport.send("n2", HEARTBEAT)
-            await until(lambda: n2.group.items)
+            await await_until(lambda: n2.group.items, "the items")
 
     asyncio.run(main())
 

@@ -14,7 +14,8 @@ from raftdjango.node.http.wire import BODY_BYTES_MAX
 from raftdjango.node.transport.batches import encode_batch
 from tests.api.callers import HEARTBEAT
 from tests.api.connections import GONE, LIVE, READY, Client, signed, with_node
-from tests.api.nodes import Node, until
+from tests.api.nodes import Node
+from tests.waiting import await_until
 
 
 class TestRequests:
@@ -120,7 +121,7 @@ class TestBounds:
             status, _, body = await (await Client.to(node)).ask(LIVE)
             assert (status, json.loads(body)["code"]) == (503, "busy")
             clients[0].writer.close()
-            await until(lambda: len(node.server.connections) < 3)
+            await await_until(lambda: len(node.server.connections) < 3, "a connection to close")
             assert (await clients[1].ask(LIVE))[0] == 200
 
         with_node(scenario)
@@ -158,8 +159,8 @@ class TestPatience:
             client.writer.transport.pause_reading()
             node.group.facts = {"ready": True, "disk_low": "x" * 20_000_000}
             client.writer.write(READY)
-            await until(lambda: node.server.connections)
-            await until(lambda: not node.server.connections)
+            await await_until(lambda: node.server.connections, "the connection")
+            await await_until(lambda: not node.server.connections, "a connection to close")
 
         with_node(scenario)
 
@@ -200,7 +201,7 @@ class TestEnds:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             client.writer.write(signed(node, b"", **{"Content-Length": "9"}) + b"x")
-            await until(lambda: any(node.server.connections.values()))
+            await await_until(lambda: any(node.server.connections.values()), "a busy connection")
             await node.server.stop()
             assert await client.ended()
 

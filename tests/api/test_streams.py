@@ -18,10 +18,11 @@ from raftdjango.node.transport.batches import cut, encode_batch
 from raftdjango.node.transport.calls import PROTOCOL
 from raftdjango.node.transport.port import Forward
 from raftdjango.node.transport.signing import frame_keys
-from raftdjango.node.transport.stream import HEAD
+from raftdjango.node.transport.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller
-from tests.api.nodes import Node, make_node, running, until
+from tests.api.nodes import Node, make_node, running
+from tests.waiting import await_until
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -46,9 +47,9 @@ class Peer:
         self.caller = Caller(node)
         self.counter = 0
 
-    async def open(self, way: str = "control", **headers: str) -> Answer:
+    async def open(self, lane: str = "control", **headers: str) -> Answer:
         self.reader, self.writer = await asyncio.open_connection(*self.node.server.address)
-        path, body = f"{PATH}/{way}", encode_batch([])
+        path, body = f"{PATH}/{lane}", encode_batch([])
         given = {
             "Host": "x",
             "Connection": "Upgrade",
@@ -66,7 +67,7 @@ class Peer:
     def frame(self, batch: bytes) -> bytes:
         self.counter += 1
         mac = _mac(self.keys[0], self.counter, batch)
-        return HEAD.pack(len(batch), self.counter, mac) + batch
+        return HEADER.pack(len(batch), self.counter, mac) + batch
 
     def write(self, *batches: bytes) -> None:
         self.writer.write(b"".join(map(self.frame, batches)))
@@ -84,7 +85,7 @@ class Peer:
         again = Peer(self.node)
         assert (await again.open()).status == 101
         again.write(encode_batch([ANSWER]))
-        await until(lambda: self.node.group.items == [ANSWER])
+        await await_until(lambda: self.node.group.items == [ANSWER], "the items")
         again.writer.transport.abort()
 
 
@@ -111,7 +112,7 @@ def test_frames_in_any_portions() -> None:
             peer.writer.write(bytes([byte]))
             await asyncio.sleep(0)
         peer.write(*batches[2:])
-        await until(lambda: len(node.group.items) == 5)
+        await await_until(lambda: len(node.group.items) == 5, "the items")
         assert [item.sequence for item in node.group.items] == list(range(5))
 
     on_stream(scenario)
@@ -120,7 +121,7 @@ def test_frames_in_any_portions() -> None:
 def test_a_large_batch_in_pieces_and_a_small_one_behind() -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         peer.write(*cut([LARGE]), encode_batch([HEARTBEAT]))
-        await until(lambda: len(node.group.items) == 2)
+        await await_until(lambda: len(node.group.items) == 2, "the items")
         assert node.group.items == [LARGE, HEARTBEAT]
 
     on_stream(scenario)
@@ -138,8 +139,8 @@ def left_out(peer: Peer) -> bytes:
 def counted_anew(peer: Peer) -> bytes:
     """As one who has no key would, to have a frame taken again."""
     frame = peer.frame(encode_batch([HEARTBEAT]))
-    size, counter, mac = HEAD.unpack_from(frame)
-    return frame + HEAD.pack(size, counter + 1, mac) + frame[HEAD.size :]
+    size, counter, mac = HEADER.unpack_from(frame)
+    return frame + HEADER.pack(size, counter + 1, mac) + frame[HEADER.size :]
 
 
 def changed(peer: Peer) -> bytes:
@@ -151,17 +152,17 @@ def changed(peer: Peer) -> bytes:
 def sent_back(peer: Peer) -> bytes:
     """What the node itself could have written."""
     batch = encode_batch([HEARTBEAT])
-    return HEAD.pack(len(batch), 1, _mac(peer.keys[1], 1, batch)) + batch
+    return HEADER.pack(len(batch), 1, _mac(peer.keys[1], 1, batch)) + batch
 
 
 def too_long(peer: Peer) -> bytes:
-    return HEAD.pack(stream.FRAME_BYTES_MAX + 1, 1, bytes(16))
+    return HEADER.pack(stream.FRAME_BYTES_MAX + 1, 1, bytes(16))
 
 
 def of_another_cluster(peer: Peer) -> bytes:
     peer.node.forming.has_formed(b"X" * 16, dict(peer.node.forming.nodes))
     forming = peer.caller.identity.forming
-    told = NodeIdentity(cluster=b"Y" * 16, forming=forming)
+    told = NodeIdentity(cluster=b"Y" * 16, nodes_digest=forming)
     return peer.frame(encode_batch([HEARTBEAT]) + Batch(identity=told).SerializeToString())
 
 
@@ -189,7 +190,7 @@ def test_a_wrong_frame_ends_the_stream_and_harms_nothing(
 ) -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         peer.writer.write(wrong(peer))
-        await until(lambda: why in caplog.text)
+        await await_until(lambda: why in caplog.text, "the log message")
         assert node.group.items == [HEARTBEAT] * taken
         await peer.ended()
 
@@ -216,7 +217,7 @@ def test_a_silent_peer_is_given_up(caplog: pytest.LogCaptureFixture) -> None:
             peer.write(b"")
             await asyncio.sleep(0.02)
         assert "nothing is heard" not in caplog.text
-        await until(lambda: "nothing is heard" in caplog.text)
+        await await_until(lambda: "nothing is heard" in caplog.text, "the log message")
 
     on_stream(scenario, election_timeout_ms=400)
 
@@ -239,10 +240,10 @@ def test_what_a_node_has_of_its_cluster_is_told_when_it_changes() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n1.transport.send("n2", HEARTBEAT)
-            await until(lambda: n2.group.items)
+            await await_until(lambda: n2.group.items, "the items")
             n1.forming.has_formed(b"X" * 16, dict(n1.forming.nodes))
             n1.transport.send("n2", HEARTBEAT)
-            await until(lambda: n2.forming._told == b"X" * 16)
+            await await_until(lambda: n2.forming._told == b"X" * 16, "news of the cluster")
             assert len(n2.group.items) == 2
             assert not n1.group.cut_off
 
@@ -258,10 +259,12 @@ def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened
         await n2.join({"n1": n1.url, "n2": "http://127.0.0.1:9"})
         try:
             link = n1.transport._links["n2"]
-            await until(lambda: link.control.theirs and link.entries.theirs)
+            await await_until(
+                lambda: link.control.incoming and link.entries.incoming, "the streams"
+            )
             n1.transport.send("n2", LARGE)
             n1.transport.send("n2", HEARTBEAT)
-            await until(lambda: len(n2.group.items) == 2)
+            await await_until(lambda: len(n2.group.items) == 2, "the items")
             assert not n1.group.lost
         finally:
             await n1.stop()
@@ -273,12 +276,12 @@ def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened
 def test_large_entries_delay_no_heartbeat() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            await until(lambda: n1.transport._links["n2"].entries.own)
+            await await_until(lambda: n1.transport._links["n2"].entries.outgoing, "the streams")
             huge = Forward(b"id", bytes(20_000_000))
             n1.transport.send("n2", huge)
             n1.transport.flush()
             n1.transport.send("n2", HEARTBEAT)
-            await until(lambda: len(n2.group.items) == 2)
+            await await_until(lambda: len(n2.group.items) == 2, "the items")
             assert n2.group.items == [HEARTBEAT, huge]
 
     asyncio.run(main())
@@ -296,7 +299,7 @@ def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch)
             for beat in beats:
                 n1.transport.send("n2", beat)
             assert n1.group.lost == [("n2", beat) for beat in beats[10:]]
-            await until(lambda: len(n1.group.lost) == 12)
+            await await_until(lambda: len(n1.group.lost) == 12, "undelivered items")
         finally:
             await n1.stop()
 
@@ -306,10 +309,10 @@ def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch)
 def test_a_way_that_is_stopped_just_after_it_opened_opens_no_more() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, _):
-            way = n1.transport._links["n2"].entries
-            await until(lambda: way.own)
-            way.own.end()
-            way.stop()
-            await until(way._task.done)
+            lane = n1.transport._links["n2"].entries
+            await await_until(lambda: lane.outgoing, "the streams")
+            lane.outgoing.end()
+            lane.stop()
+            await await_until(lane._task.done, "the lane's end")
 
     asyncio.run(main())

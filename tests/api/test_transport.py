@@ -16,9 +16,10 @@ from raftcore.messages import (
 )
 from raftcore.types import Entry, EntryKind
 from raftdjango.wire.peer_pb2 import MemberFacts
-from tests.api.nodes import make_node, running, until
-from tests.api.test_forming import bind
+from tests.api.nodes import make_node, running
+from tests.api.test_roster import bind
 from tests.cluster.harness import free_ports
+from tests.waiting import await_until
 
 
 def heartbeat(sequence: int = 1) -> Heartbeat:
@@ -37,9 +38,9 @@ def test_items_travel_both_ways() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n1.transport.send("n2", heartbeat())
             n1.transport.send("n2", append(b"one", b"two"))
-            await until(lambda: len(n2.group.items) == 2)
+            await await_until(lambda: len(n2.group.items) == 2, "the items")
             n2.transport.send("n1", AppendEntriesResponse(1, "n2", 1, True, 2))
-            await until(lambda: n1.group.items)
+            await await_until(lambda: n1.group.items, "the items")
             assert set(map(type, n2.group.items)) == {Heartbeat, AppendEntries}
             assert n1.group.arrived == [("n2", AppendEntriesResponse(1, "n2", 1, True, 2))]
 
@@ -54,7 +55,7 @@ def test_facts_of_members_travel_like_any_item() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n1.transport.send("n2", facts)
-            await until(lambda: n2.group.items)
+            await await_until(lambda: n2.group.items, "the items")
             assert n2.group.arrived == [("n1", facts)]
 
     asyncio.run(main())
@@ -65,7 +66,7 @@ def test_large_batches_travel_in_pieces() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             large = append(bytes(range(256)) * 40_000, b"small")
             n1.transport.send("n2", large)
-            await until(lambda: n2.group.items, 30)
+            await await_until(lambda: n2.group.items, "the items")
             assert n2.group.items == [large]
 
     asyncio.run(main())
@@ -76,25 +77,34 @@ def test_a_restarted_peer_is_found_again_and_takes_no_old_requests() -> None:
         listen = f"127.0.0.1:{free_ports(1)[0]}"
         async with running(make_node("n1"), make_node("n2", listen=listen)) as (n1, n2):
             link = n1.transport._links["n2"]
-            await until(lambda: link.entries.own and link.entries.theirs)
+            await await_until(
+                lambda: link.entries.outgoing and link.entries.incoming, "the streams"
+            )
             n1.transport.send("n2", append(b"one"))
-            await until(lambda: n2.group.items)
+            await await_until(lambda: n2.group.items, "the items")
             urls = {"n1": n1.url, "n2": n2.url}
             await n2.stop()
             again = make_node("n2", listen=listen)
             n1.transport.send("n2", append(b"lost"))
-            await until(lambda: not link.entries.own and not link.entries.theirs)
+            await await_until(
+                lambda: not link.entries.outgoing and not link.entries.incoming,
+                "the streams to end",
+            )
             assert n1.group.cut_off
             n1.transport.send("n2", append(b"lost, too"))
-            await until(lambda: ("n2", append(b"lost, too")) in n1.group.lost)
+            await await_until(
+                lambda: ("n2", append(b"lost, too")) in n1.group.lost, "undelivered items"
+            )
             await again.listen()
             await again.join(urls)
             try:
                 assert again.transport.signer.boot != n2.transport.signer.boot
-                await until(lambda: link.control.own and link.entries.own)
+                await await_until(
+                    lambda: link.control.outgoing and link.entries.outgoing, "the streams"
+                )
                 n1.transport.send("n2", heartbeat(7))
                 n1.transport.send("n2", append(b"two"))
-                await until(lambda: len(again.group.items) == 2)
+                await await_until(lambda: len(again.group.items) == 2, "the items")
             finally:
                 await again.stop()
             n2.server = None  # type: ignore[assignment]
@@ -113,8 +123,11 @@ def test_an_unreachable_peer_costs_one_line_and_no_memory(caplog: pytest.LogCapt
                 n1.transport.send("n2", heartbeat(sequence))
                 await asyncio.sleep(0)
             n1.transport.send("n2", append(b"one"))
-            await until(lambda: sum(isinstance(i, AppendEntries) for _, i in n1.group.lost))
-            await until(lambda: len(n1.group.lost) > 930)
+            await await_until(
+                lambda: sum(isinstance(i, AppendEntries) for _, i in n1.group.lost),
+                "undelivered items",
+            )
+            await await_until(lambda: len(n1.group.lost) > 930, "undelivered items")
         finally:
             await n1.stop()
 
@@ -141,9 +154,9 @@ def test_a_stuck_peer_does_not_delay_the_others() -> None:
                 n1.transport.send("n2", heartbeat())
                 n1.transport.send("n2", append(b"one"))
                 n1.transport.send("n3", heartbeat())
-                await until(lambda: n3.group.items)
+                await await_until(lambda: n3.group.items, "the items")
                 began = asyncio.get_running_loop().time()
-                await until(lambda: n1.group.lost)
+                await await_until(lambda: n1.group.lost, "undelivered items")
                 election_s = n1.settings.election_timeout_ms / 1000
                 assert asyncio.get_running_loop().time() - began < election_s
                 assert ("n2", heartbeat()) in n1.group.lost
@@ -158,7 +171,7 @@ def test_a_peer_with_another_secret_is_told_apart(caplog: pytest.LogCaptureFixtu
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2", secret="another")) as (n1, n2):
             n1.transport.send("n2", heartbeat())
-            await until(lambda: n1.group.lost)
+            await await_until(lambda: n1.group.lost, "undelivered items")
             assert not n2.group.items
 
     with caplog.at_level("WARNING", "raftdjango.node"):
@@ -173,7 +186,7 @@ def test_a_secret_changes_while_nodes_run() -> None:
         async with running(old, new):
             old.transport.send("n2", heartbeat())
             new.transport.send("n1", HeartbeatResponse(1, "n2", 1))
-            await until(lambda: old.group.items and new.group.items)
+            await await_until(lambda: old.group.items and new.group.items, "the items")
             assert not old.group.lost
             assert not new.group.lost
 
@@ -193,7 +206,7 @@ def test_an_answer_without_the_secret_is_dropped() -> None:
                 "n1", HeartbeatResponse(1, "n2", 1)
             )
             n1.transport.send("n2", heartbeat())
-            await until(lambda: n1.group.lost)
+            await await_until(lambda: n1.group.lost, "undelivered items")
             assert not n1.group.items
 
     asyncio.run(main())
@@ -206,9 +219,9 @@ def test_forming_is_asked_before_anything_reaches_the_node() -> None:
             vote = RequestVote(1, "n1", 0, 0)
             n1.transport.send("n2", vote)
             n1.transport.send("n2", RequestVoteResponse(1, "n1", True))
-            await until(lambda: n2.group.items)
+            await await_until(lambda: n2.group.items, "the items")
             assert n2.group.items == [RequestVoteResponse(1, "n1", True)]
-            await until(lambda: not n1.forming.lets_out(vote))
+            await await_until(lambda: not n1.forming.lets_out(vote), "news of the cluster")
             n1.transport.send("n2", vote)
             assert not n1.transport._links["n2"].control._queue
 
@@ -225,7 +238,7 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
         await n2.join({**urls, "n3": "http://127.0.0.1:9"})
         try:
             n1.transport.send("n2", heartbeat())
-            await until(lambda: n1.group.lost)
+            await await_until(lambda: n1.group.lost, "undelivered items")
             assert not n2.group.items
         finally:
             await n1.stop()
@@ -244,7 +257,7 @@ def test_one_secretless_pair_on_loopback() -> None:
     async def main() -> None:
         async with running(make_node("n1", secret=""), make_node("n2", secret="")) as (n1, n2):
             n1.transport.send("n2", heartbeat())
-            await until(lambda: n2.group.items)
+            await await_until(lambda: n2.group.items, "the items")
 
     asyncio.run(main())
 
@@ -256,9 +269,9 @@ def test_a_wiped_node_is_told_even_by_a_refusal(caplog: pytest.LogCaptureFixture
             bind(n1.forming, "n2", b"the former one..")
             vote = RequestVote(1, "n2", 0, 0)
             n2.transport.send("n1", vote)
-            await until(lambda: n2.group.cut_off)
+            await await_until(lambda: n2.group.cut_off, "the stream's end")
             assert not n1.group.items
-            await until(lambda: not n2.forming.lets_out(vote))
+            await await_until(lambda: not n2.forming.lets_out(vote), "news of the cluster")
 
     with caplog.at_level("WARNING", "raftdjango.node"):
         asyncio.run(main())
@@ -274,8 +287,10 @@ def test_nothing_of_a_wiped_node_is_believed_in_an_answer_either() -> None:
                 n2.transport.send, "n1", RequestVoteResponse(1, "n2", True)
             )
             n1.transport.send("n2", RequestVote(1, "n1", 0, 0))
-            await until(lambda: n2.group.items)
-            await until(lambda: n1.transport._links["n2"].refused == "other_incarnation")
+            await await_until(lambda: n2.group.items, "the items")
+            await await_until(
+                lambda: n1.transport._links["n2"].refused == "other_incarnation", "the refusal"
+            )
             assert not n1.group.items
 
     asyncio.run(main())
@@ -291,7 +306,7 @@ def test_over_ipv6() -> None:
         await n2.join(urls)
         try:
             n1.transport.send("n2", heartbeat())
-            await until(lambda: n2.group.items)
+            await await_until(lambda: n2.group.items, "the items")
         finally:
             await n1.stop()
             await n2.stop()
@@ -308,7 +323,7 @@ def test_a_vote_of_the_member_that_a_machine_was_before_does_not_count() -> None
             n1.forming.has_members([rows["n1"], replace(rows["n2"], node_id="n2@0102")])
             n2.transport.send("n1", RequestVoteResponse(1, "n2", True))
             n2.transport.send("n1", RequestVoteResponse(1, "n2@0102", True))
-            await until(lambda: n1.group.items)
+            await await_until(lambda: n1.group.items, "the items")
             assert n1.group.items == [RequestVoteResponse(1, "n2@0102", True)]
 
     asyncio.run(main())

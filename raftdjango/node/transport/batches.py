@@ -1,8 +1,14 @@
-"""A batch and its bytes: the items of `PeerTransport.send` in one `peer.Batch`.
+"""Encodes the items for a peer as one `Batch` message, and decodes them again.
 
-A large one is cut into pieces, each in a batch of its own, so that nothing on a connection waits long.
-What is long in it stands behind the batch, and is copied once on its way out and once on its way in:
-every copy of tens of megabytes keeps the loop for longer.
+A large batch is cut into pieces, so that it never blocks a connection for long. Each piece travels
+as a `Fragment` in a batch of its own. Joined together, the pieces contain:
+
+1. The length of the `Batch`, in `HEAD_BYTES` bytes.
+2. The `Batch`, without the data of its entries and the commands of its proposals.
+3. These *payloads*, one after another. `Batch.payload_lengths` has their lengths.
+
+This way a payload is copied only once on each node. Every copy of tens of megabytes blocks the
+event loop.
 """
 
 from __future__ import annotations
@@ -26,20 +32,20 @@ if TYPE_CHECKING:
     from raftdjango.node.bootstrap.decisions import Nodes
     from raftdjango.node.transport.port import PeerItem
 
-LATER = (ReadIndex, ReadIndexResponse)
-"""Kinds of core messages that a peer of an earlier release may not know."""
+NEWER_MESSAGES = (ReadIndex, ReadIndexResponse)
+"""The types of Raft messages that a peer of an earlier release may not know."""
 HEAD_BYTES = 4
-"""Of a large batch: the length of the `Batch`."""
+"""The size of the length field at the start of a large batch."""
 PIECE_BYTES = 500 * 1024
-"""Data in one piece."""
+"""The amount of data in one piece."""
 OVERHEAD_BYTES = 4 * 1024 * 1024
-"""What a large batch may hold beyond one entry of `TRANSACTION_BYTES_MAX`."""
+"""By how much a large batch may exceed `TRANSACTION_BYTES_MAX`."""
 ITEM_BYTES = 64
-"""What an entry or an item takes on the wire beyond its data, generously."""
+"""A generous estimate of the encoded size of an item or an entry, without its data."""
 
 
 def size_of(item: PeerItem) -> int:
-    """About how many bytes `item` takes on the wire."""
+    """Return the approximate encoded size of an item."""
     if isinstance(item, AppendEntries):
         return ITEM_BYTES + ITEM_BYTES * len(item.entries) + data_bytes(item.entries)
     if isinstance(item, Forward):
@@ -49,8 +55,8 @@ def size_of(item: PeerItem) -> int:
     return ITEM_BYTES
 
 
-def make_batch(items: Iterable[PeerItem], *, forming: Nodes = ()) -> pb.Batch:
-    """`items` in one message; `forming` says which configuration the sender would form from."""
+def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.Batch:
+    """Return a batch of the items. `bootstrap_nodes` is the sender's `NODES` setting."""
     batch = pb.Batch()
     for item in items:
         if isinstance(item, Forward):
@@ -58,31 +64,33 @@ def make_batch(items: Iterable[PeerItem], *, forming: Nodes = ()) -> pb.Batch:
         elif isinstance(item, pb.ForwardAnswer):
             batch.answers.append(item)
         elif isinstance(item, pb.LockMessage):
-            batch.turns.append(item)
+            batch.locks.append(item)
         elif isinstance(item, pb.MemberFacts):
-            batch.facts.CopyFrom(item)  # the latest says all
+            batch.facts.CopyFrom(item)  # Later facts replace earlier ones.
         else:
-            (batch.later if isinstance(item, LATER) else batch.raft).append(encode_message(item))
-    for node_id, url in forming:
-        batch.forming.add(id=node_id, url=url)
+            (batch.newer_raft if isinstance(item, NEWER_MESSAGES) else batch.raft).append(
+                encode_message(item)
+            )
+    for node_id, url in bootstrap_nodes:
+        batch.bootstrap_nodes.add(id=node_id, url=url)
     return batch
 
 
-def encode_batch(items: Iterable[PeerItem], *, forming: Nodes = ()) -> bytes:
-    """As `make_batch`, serialized."""
-    return make_batch(items, forming=forming).SerializeToString()
+def encode_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> bytes:
+    """Return the result of `make_batch` as bytes."""
+    return make_batch(items, bootstrap_nodes=bootstrap_nodes).SerializeToString()
 
 
 def decode_batch(batch: pb.Batch) -> list[PeerItem]:
-    """The items of a batch; raises `raftcore.errors.Malformed`."""
+    """Return the items of a batch, or raise `raftcore.errors.Malformed`."""
     items: list[PeerItem] = []
-    for field, value in batch.ListFields():  # Mostly there is one.
+    for field, value in batch.ListFields():  # Usually only one field is set.
         match field.name:
-            case "raft" | "later":
+            case "raft" | "newer_raft":
                 items += map(decode_message, value[:])
             case "forwards":
                 items += [Forward(each.proposal_id, each.command) for each in value[:]]
-            case "answers" | "turns":
+            case "answers" | "locks":
                 items += value[:]
             case "facts":
                 items.append(value)
@@ -90,21 +98,27 @@ def decode_batch(batch: pb.Batch) -> list[PeerItem]:
 
 
 def nodes_of(batch: pb.Batch) -> Nodes:
-    """The configuration that the sender would form from, as it says."""
-    return tuple((node.id, node.url) for node in batch.forming)
+    """Return the `NODES` setting that the sender has put into the batch."""
+    return tuple((node.id, node.url) for node in batch.bootstrap_nodes)
 
 
 # -- large ones ------------------------------------------------------------------------------------
 
 
-def cut(items: Iterable[PeerItem], *, forming: Nodes = (), named: bool = False) -> Iterator[bytes]:
-    """`items` as pieces, each a batch.  `named`: by their digest, for a peer that may get them twice."""
-    parts = _parts(items, forming)
+def cut(
+    items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = (), with_digest: bool = False
+) -> Iterator[bytes]:
+    """Encode the items as a large batch, and yield its pieces, each as a serialized batch.
+
+    `with_digest` labels each piece with the digest of the whole. POST requests need that, because a
+    peer may receive them twice.
+    """
+    parts = _large_batch_parts(items, bootstrap_nodes)
     size = sum(map(len, parts))
     digest = hashlib.blake2b(digest_size=16)
-    for part in parts if named else ():
+    for part in parts if with_digest else ():
         digest.update(part)
-    piece = pb.Fragment(digest=digest.digest() if named else b"", size=size)
+    piece = pb.Fragment(digest=digest.digest() if with_digest else b"", size=size)
     data = b""
     for part in parts:
         view = memoryview(part)
@@ -119,74 +133,76 @@ def cut(items: Iterable[PeerItem], *, forming: Nodes = (), named: bool = False) 
     yield pb.Batch(fragment=piece).SerializeToString()
 
 
-def _parts(items: Iterable[PeerItem], forming: Nodes) -> list[bytes]:
-    """The bytes of a large batch are these, one behind another."""
-    short: list[PeerItem] = []
+def _large_batch_parts(items: Iterable[PeerItem], bootstrap_nodes: Nodes) -> list[bytes]:
+    """Return the byte strings that make up a large batch when they are concatenated."""
+    stripped: list[PeerItem] = []
     entries, commands = [], []
     for item in items:
         if isinstance(item, AppendEntries):
             entries += [entry.data for entry in item.entries]
-            # A membership stays in the batch as well: the receiver checks it when it decodes that.
+            # A membership entry also keeps its data in the batch, because the receiver validates it
+            # while decoding.
             bare = [
                 entry if entry.kind is EntryKind.MEMBERSHIP else replace(entry, data=b"")
                 for entry in item.entries
             ]
-            short.append(replace(item, entries=tuple(bare)))
+            stripped.append(replace(item, entries=tuple(bare)))
         elif isinstance(item, Forward):
             commands.append(item.command)
-            short.append(replace(item, command=b""))
+            stripped.append(replace(item, command=b""))
         else:
-            short.append(item)
-    batch = make_batch(short, forming=forming)
-    batch.behind.extend(map(len, (*entries, *commands)))
+            stripped.append(item)
+    batch = make_batch(stripped, bootstrap_nodes=bootstrap_nodes)
+    batch.payload_lengths.extend(map(len, (*entries, *commands)))
     head = batch.SerializeToString()
     return [len(head).to_bytes(HEAD_BYTES, "big"), head, *entries, *commands]
 
 
 class Assembly:
-    """A large batch on its way in: the pieces that are here."""
+    """Collects the pieces of a large batch. Its length is the number of bytes received so far."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._name = (b"", 0)
+        self._batch_id = (b"", 0)
         self._digest = hashlib.blake2b(digest_size=16)
-        self._held = bytearray()
+        self._received = bytearray()
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._received)
 
     def add(self, piece: pb.Fragment) -> list[PeerItem] | None:
-        """Take a piece; the batch's items if it was the last.  Raises `Malformed`.
+        """Add a piece. Return the batch's items if it is complete now, and otherwise None.
 
-        A piece that leaves a gap is passed over: its sender is told how much is here (`len`).
+        Ignore a piece that would leave a gap: the sender can resume at `len(self)`. Raise
+        `Malformed` if the pieces do not make a valid batch.
         """
         if not 0 < piece.size <= self._bytes_max:
             raise Malformed(f"{piece.size} bytes, and this node takes up to {self._bytes_max}")
         if piece.offset + len(piece.data) > piece.size:
             raise Malformed("a piece reaches beyond its batch's end")
-        if piece.offset == 0 or (piece.digest, piece.size) != self._name:
+        if piece.offset == 0 or (piece.digest, piece.size) != self._batch_id:
             self._clear()
-            self._name = piece.digest, piece.size
-        if piece.offset <= len(self._held):
-            new = piece.data[len(self._held) - piece.offset :]
-            self._held += new
+            self._batch_id = piece.digest, piece.size
+        if piece.offset <= len(self._received):
+            new = piece.data[len(self._received) - piece.offset :]
+            self._received += new
             if piece.digest:
                 self._digest.update(new)
-        if len(self._held) < piece.size:
+        if len(self._received) < piece.size:
             return None
-        whole, digest = self._held, self._digest.digest()
+        whole, digest = self._received, self._digest.digest()
         self._clear()
         if piece.digest and piece.digest != digest:
             raise Malformed("the pieces do not give the batch that they claim")
-        return _joined(whole)
+        return _decode_large_batch(whole)
 
     def _clear(self) -> None:
-        self._held = bytearray()
+        self._received = bytearray()
         self._digest = hashlib.blake2b(digest_size=16)
 
 
-def _joined(whole: bytearray) -> list[PeerItem]:
-    """The items of a large batch; raises `Malformed`."""
+def _decode_large_batch(whole: bytearray) -> list[PeerItem]:
+    """Return the items of a complete large batch, or raise `Malformed`."""
     view = memoryview(whole)
     end = HEAD_BYTES + int.from_bytes(view[:HEAD_BYTES], "big")
     try:
@@ -194,26 +210,28 @@ def _joined(whole: bytearray) -> list[PeerItem]:
     except DecodeError as error:
         raise Malformed(f"the pieces give no batch: {error}") from error
     items = decode_batch(batch)
-    if end + sum(batch.behind) != len(whole) or len(batch.behind) != sum(map(_lengths, items)):
+    if end + sum(batch.payload_lengths) != len(whole) or len(batch.payload_lengths) != sum(
+        map(_payload_count, items)
+    ):
         raise Malformed("the pieces give a batch whose parts do not fit")
-    parts = _behind(view, end, batch.behind)
-    return [_filled(item, parts) for item in items]
+    parts = _payloads(view, end, batch.payload_lengths)
+    return [_with_payloads(item, parts) for item in items]
 
 
-def _lengths(item: PeerItem) -> int:
-    """How many of the lengths in `Batch.behind` are this item's."""
+def _payload_count(item: PeerItem) -> int:
+    """Return how many of a large batch's payloads belong to this item."""
     if isinstance(item, AppendEntries):
         return len(item.entries)
     return 1 if isinstance(item, Forward) else 0
 
 
-def _behind(view: memoryview, start: int, lengths: Sequence[int]) -> Iterator[bytes]:
+def _payloads(view: memoryview, start: int, lengths: Sequence[int]) -> Iterator[bytes]:
     for length in lengths:
         yield bytes(view[start : start + length])
         start += length
 
 
-def _filled(item: PeerItem, parts: Iterator[bytes]) -> PeerItem:
+def _with_payloads(item: PeerItem, parts: Iterator[bytes]) -> PeerItem:
     if isinstance(item, AppendEntries):
         return replace(
             item, entries=tuple([replace(entry, data=next(parts)) for entry in item.entries])

@@ -1,6 +1,7 @@
-"""Signed requests to a peer: how one is made, what the answer means, and the two ways to send it.
+"""Makes signed HTTP requests to a peer, and verifies the responses.
 
-`Caller` sends POST requests from a thread.  `open_stream` asks on the loop for a connection to be kept.
+`PostClient` sends ordinary POST requests and blocks, so it is for threads. `open_stream` runs on
+the event loop, and asks the peer to upgrade the connection to a stream.
 """
 
 from __future__ import annotations
@@ -37,22 +38,22 @@ logger = logging.getLogger("raftdjango.node")
 
 CONTENT_TYPE = "application/x-protobuf"
 PROTOCOL = "raftdjango"
-"""What a stream speaks, as in the header `Upgrade`."""
+"""The name of the stream protocol in the `Upgrade` header."""
 ATTEMPTS = 3
-"""Of one request: to a peer that has restarted, it is made again."""
+"""How often a request is sent at most. It is repeated when the peer has a new boot id."""
 UNREACHABLE = "unreachable"
-"""Code of a trouble: nothing is known to have arrived."""
+"""The failure code for a peer that did not respond at all."""
 SECONDS_PER_MEBIBYTE = 2.0
-"""Slowest link that entries still cross."""
+"""A request's timeout grows by this much with its size. Entries cannot cross a slower network."""
 CONNECT_S = 2.0
 OTHER_ADDRESS_S = 0.25
-"""After so long without a connection the host's next address is tried as well."""
+"""If a connection takes longer than this, the host's next IP address is tried in parallel."""
 ANSWER_BYTES_MAX = 8 * 1024 * 1024
-"""A longer answer is a breach of protocol."""
+"""The size of the largest response that the protocol allows."""
 
 
 class CallRefused(Exception):
-    """The peer answered with a refusal, or with something that is no answer."""
+    """The peer refused a request, or sent a response that is not valid."""
 
     def __init__(
         self, code: str, detail: str, sender: PeerIdentity | None = None, applied_index: int = 0
@@ -61,65 +62,65 @@ class CallRefused(Exception):
         self.code = code
         self.detail = detail
         self.sender = sender
-        """The node that refused, where that is proven."""
+        """The node that refused, or None if the response was not signed."""
         self.applied_index = applied_index
-        """Of that node, when it refused; 0: not told."""
+        """That node's applied index at the time, or 0 if it did not say."""
 
 
 class Peer:
-    """What all ways to one peer share: where it is, its boot id, whether it answers."""
+    """The state that all connections to one peer share: its URL, its boot id and its failures."""
 
     def __init__(
         self, node_id: str, addresses: Sequence[str], path: str, *, ca_file: str = ""
     ) -> None:
-        """`addresses`: where it may be called, the likeliest first."""
+        """`addresses` are the URLs at which the peer may be reached, the most likely one first."""
         self.node_id = node_id
         self.ca_file = str(ca_file) or certifi.where()
         self._addresses = tuple(address.rstrip("/") for address in addresses)
         self.url = self._addresses[0]
-        """Where it is called now."""
+        """The address that is in use now."""
         self.path = path
         self.boot = b""
-        self._troubles: dict[str, str] = {}
-        self._known = False
+        self._failures: dict[str, str] = {}
+        self._has_logged = False
 
     @property
     def host(self) -> str:
-        """As in the header `Host`."""
+        """The value of the `Host` header."""
         return self.url.partition("://")[2].partition("/")[0]
 
     def move(self, addresses: Sequence[str]) -> None:
-        """It may be called elsewhere from now on."""
+        """Replace the peer's addresses. If they have changed, start again with the first."""
         moved = tuple(address.rstrip("/") for address in addresses)
         if moved != self._addresses:
             self._addresses, self.url = moved, moved[0]
 
     def does_not_answer(self, url: str) -> None:
-        """Nothing is heard from there: the next call goes to its next address, if it has another."""
+        """Switch to the peer's next address, unless `url` is no longer the one in use."""
         if url == self.url:
             place = self._addresses.index(url) + 1
             self.url = self._addresses[place % len(self._addresses)]
 
-    def is_up(self, way: str) -> None:
-        """An answer came by `way`; says so if that is news."""
-        if self._known and not self._troubles:
+    def is_up(self, lane: str) -> None:
+        """Record that the peer responded on a lane. Log it on first contact and on recovery."""
+        if self._has_logged and not self._failures:
             return
-        self._known = True
-        self._troubles.pop(way, None)
-        if not self._troubles:
+        self._has_logged = True
+        self._failures.pop(lane, None)
+        if not self._failures:
             logger.info("Peer %s (%s) answers.", self.node_id, self.url)
 
-    def is_down(self, way: str, code: str, why: str) -> None:
-        """No answer by `way`, or a refusal; says so once per kind of trouble."""
-        self._known = True
-        news = code not in self._troubles.values()
-        self._troubles[way] = code
-        if news:
+    def is_down(self, lane: str, code: str, why: str) -> None:
+        """Record a failure or a refusal on a lane. Log it unless this code is already recorded."""
+        self._has_logged = True
+        is_new = code not in self._failures.values()
+        self._failures[lane] = code
+        if is_new:
             logger.warning("Peer %s (%s): %s", self.node_id, self.url, why)
 
 
 class Reply(NamedTuple):
-    """An answer that counts."""
+    """The contents of a successful response whose signature is verified."""
 
     sender: PeerIdentity
     items: list[PeerItem]
@@ -127,8 +128,8 @@ class Reply(NamedTuple):
     join: Join | None = None
 
 
-class Call:
-    """`batch`, signed for `peer`."""
+class SignedRequest:
+    """The headers for one POST request with `batch` as its body, and the check of its response."""
 
     def __init__(
         self, peer: Peer, signer: Signer, identity: PeerIdentity, batch: bytes, path: str = ""
@@ -142,13 +143,13 @@ class Call:
         self.headers = {"Content-Type": CONTENT_TYPE, "Authorization": authorization}
 
     def reply(self, status: int, headers: Mapping[str, str], content: bytes) -> Reply | None:
-        """What the answer says; None: the peer has restarted, make another call.
+        """Verify and decode the response. Return None if the peer has a new boot id: send again.
 
-        Raises `CallRefused`, or `SignatureRefused` for an answer that proves nothing.
+        Raise `CallRefused` for an error response, and `SignatureRefused` for a bad signature.
         """
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
-            # It is not proven: it is worth a line in the log, and nothing else.
+            # Anyone could have sent an unsigned response, so it is only good for the log.
             raise CallRefused(f"http_{status}", _describe(status, content))
         peer = self._peer
         envelope = self._signer.verify_response(
@@ -157,7 +158,7 @@ class Call:
         if peer.boot != envelope.boot:
             peer.boot = envelope.boot
         if status in (200, 101):
-            return _read(envelope.sender, content)
+            return _parse_reply(envelope.sender, content)
         fields = _json(content)
         if fields.get("code") == "stale_boot":
             return None
@@ -166,7 +167,7 @@ class Call:
         raise CallRefused(code, detail, envelope.sender, index if isinstance(index, int) else 0)
 
 
-def _read(sender: PeerIdentity, content: bytes) -> Reply:
+def _parse_reply(sender: PeerIdentity, content: bytes) -> Reply:
     if not content:
         return Reply(sender, [])
     try:
@@ -191,15 +192,15 @@ def _json(content: bytes) -> dict[str, Any]:
 
 
 def _describe(status: int, content: bytes) -> str:
-    said = str(_json(content).get("detail", ""))[:500] or "something that is no raftnode's answer"
-    return f"answered {status}, unsigned: {said}"
+    detail = str(_json(content).get("detail", ""))[:500] or "something that is no raftnode's answer"
+    return f"answered {status}, unsigned: {detail}"
 
 
 # -- POST ------------------------------------------------------------------------------------------
 
 
 class Caller:
-    """Makes POST requests to one peer, one at a time; for a thread."""
+    """Sends POST requests to one peer, one at a time. It blocks, so it is for threads."""
 
     def __init__(self, timeout_s: float, peer: Peer, signer: Signer) -> None:
         self._timeout_s = timeout_s
@@ -213,23 +214,23 @@ class Caller:
             self._session.mount(scheme, HTTPAdapter(pool_maxsize=1, max_retries=0))
 
     def stop(self) -> None:
-        """End after the request under way."""
-        # A connection in use comes back to a pool that is closed, and is closed then.
+        """Close the connection, as soon as a request in flight has ended."""
+        # A connection that is in use is closed when it returns to the closed pool.
         self._session.close()
 
     def post(self, batch: bytes, identity: PeerIdentity) -> Reply:
-        """One request and its answer.
+        """Send a batch, and return the peer's reply.
 
-        Raises `CallRefused`, `SignatureRefused` and `requests.RequestException`, which is an `OSError`.
+        Raise `CallRefused`, `SignatureRefused`, or `requests.RequestException` (an `OSError`).
         """
-        # The time for connecting is also that for sending.
+        # `requests` applies the timeout for connecting to sending as well.
         timeout_s = self._timeout_s + len(batch) / 2**20 * SECONDS_PER_MEBIBYTE
         for _ in range(ATTEMPTS):
-            call = Call(self._peer, self._signer, identity, batch)
+            request = SignedRequest(self._peer, self._signer, identity, batch)
             response = self._session.post(
                 self._peer.url + self._peer.path,
                 data=batch,
-                headers=call.headers,
+                headers=request.headers,
                 timeout=timeout_s,
                 allow_redirects=False,
                 stream=True,
@@ -241,7 +242,7 @@ class Caller:
                     content += part
                     if len(content) > ANSWER_BYTES_MAX:
                         raise ConnectionError("the answer is too long")
-            reply = call.reply(response.status_code, headers, content)
+            reply = request.reply(response.status_code, headers, content)
             if reply is not None:
                 return reply
         raise CallRefused("stale_boot", "it keeps changing its boot id")
@@ -250,39 +251,39 @@ class Caller:
 # -- streams ---------------------------------------------------------------------------------------
 
 
-class Opened(NamedTuple):
-    """A connection that a peer keeps for frames."""
+class OpenedStream(NamedTuple):
+    """A connection that the peer has agreed to upgrade to a stream."""
 
     sender: PeerIdentity
-    """The peer."""
+    """The peer's identity."""
     request: Envelope
     writer: asyncio.StreamWriter
     data: bytes
-    """What has come already."""
+    """The bytes that were read beyond the end of the HTTP response."""
 
 
 async def open_stream(
-    peer: Peer, way: str, signer: Signer, identity: PeerIdentity, batch: bytes
-) -> Opened:
-    """Ask `peer` for a stream.  Raises `CallRefused`, `SignatureRefused` and `OSError`."""
-    path = f"{peer.path}/{way}"
+    peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
+) -> OpenedStream:
+    """Ask a peer for a stream, or raise `CallRefused`, `SignatureRefused` or `OSError`."""
+    path = f"{peer.path}/{lane}"
     for _ in range(ATTEMPTS):
         async with asyncio.timeout(CONNECT_S):
             reader, writer = await _connect(peer.url, peer.ca_file)
             try:
-                call = Call(peer, signer, identity, batch, path)
+                request = SignedRequest(peer, signer, identity, batch, path)
                 headers = {"Host": peer.host, "Connection": "Upgrade", "Upgrade": PROTOCOL}
                 head = h11.Request(
                     method="POST",
                     target=path,
                     headers=[
-                        *{**headers, **call.headers, "Content-Length": str(len(batch))}.items()
+                        *{**headers, **request.headers, "Content-Length": str(len(batch))}.items()
                     ],
                 )
                 answer = await exchange(reader, writer, head, batch)
-                reply = call.reply(answer.status, answer.headers, answer.body)
+                reply = request.reply(answer.status, answer.headers, answer.body)
                 if reply is not None and answer.status == 101:
-                    return Opened(reply.sender, call.envelope, writer, answer.rest)
+                    return OpenedStream(reply.sender, request.envelope, writer, answer.rest)
             except BaseException:
                 writer.transport.abort()
                 raise
@@ -291,7 +292,7 @@ async def open_stream(
 
 
 async def _connect(url: str, ca_file: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """To the first of the host's addresses that answers: one may drop all packets."""
+    """Connect to the first of the host's IP addresses that responds. Some may drop all packets."""
     parts = urlsplit(url)
     tls, host = parts.scheme == "https", parts.hostname or ""
     port = parts.port or (443 if tls else 80)
@@ -311,6 +312,3 @@ async def _connect(url: str, ca_file: str) -> tuple[asyncio.StreamReader, asynci
 @lru_cache(maxsize=2)
 def _tls_context(ca_file: str) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=ca_file)
-
-
-Refused = CallRefused  # Its name in earlier releases.

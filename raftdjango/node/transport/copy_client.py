@@ -1,4 +1,7 @@
-"""Signed questions to the `copy` endpoint of nodes, from a thread or process beside the raftnode's own ways."""
+"""A blocking client for the `copy` endpoint of a group's nodes.
+
+Threads and management commands use it. It is independent of the raftnode's own links.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,17 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
 
-ANSWER_S = 30.0
-"""A node syncs now and then what it is sent."""
-TRIES = 5
-"""At one question, once the node has answered another."""
-ADDRESSES = 2
-"""Tries before it has answered anything: where it is, and where it was."""
-EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}  # noqa: S104 - it is what to replace
+TIMEOUT_S = 30.0
+"""The timeout of a request. It is long because a node sometimes syncs an upload to disk."""
+ATTEMPTS = 5
+"""How often a request is tried once the node has answered an earlier one."""
+FIRST_ATTEMPTS = 2
+"""How often the first request is tried: once at the configured and once at the stored address."""
+LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}  # noqa: S104 - it is what to replace
 
 
 class Lines:
-    """To nodes of one group."""
+    """Creates clients for the nodes of one group, which all sign as this machine's node."""
 
     def __init__(self, settings: Settings, group: str) -> None:
         self._settings = settings
@@ -40,13 +43,13 @@ class Lines:
         )
 
     def to(self, name: str, addresses: Iterable[str]) -> Line:
-        """To the node of that name; what is set here is where it is, `addresses` where it was.
+        """Return a client for the named node. It tries the URL in `NODES`, then `addresses`.
 
-        To this machine's own it leads past whatever stands before that for others.
+        This machine's own node is called at its listening address, which bypasses any proxy.
         """
         if name == self._settings.node_id:
             host, port = self._settings.listen_address
-            host = EVERYWHERE.get(host, host)
+            host = LOOPBACK_FOR_WILDCARD.get(host, host)
             addresses = [f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"]
         else:
             addresses = [self._settings.nodes.get(name, ""), *addresses]
@@ -58,18 +61,18 @@ class Lines:
 
 
 class Line:
-    """To one node."""
+    """A client for the `copy` endpoint of one node."""
 
     def __init__(self, peer: Peer, signer: Signer, sender: PeerIdentity) -> None:
         self._peer = peer
-        self._caller = Caller(ANSWER_S, peer, signer)
+        self._caller = Caller(TIMEOUT_S, peer, signer)
         self._sender = sender
         self._has_answered = False
 
     def ask(self, part: CopyPart) -> CopyPart:
-        """The answer; `OSError` with the reason where there is none, or a refusal."""
+        """Send a request and return the answer. Raise `OSError` if the node refuses or is silent."""
         request = Batch(copy=part).SerializeToString()
-        for _ in range(TRIES if self._has_answered else ADDRESSES):
+        for _ in range(ATTEMPTS if self._has_answered else FIRST_ATTEMPTS):
             try:
                 answer = self._caller.post(request, self._sender).copy
             except requests.RequestException:
@@ -84,5 +87,5 @@ class Line:
         raise OSError("does not answer")
 
     def close(self) -> None:
-        """Ask no more."""
+        """Close the connection."""
         self._caller.stop()

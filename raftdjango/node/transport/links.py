@@ -1,8 +1,12 @@
-"""One peer: two ways to it, one for what is urgent and one for entries, so that these delay no heartbeat.
+"""The link to one peer, which queues outgoing items and keeps the connections open.
 
-Each way has a queue and a stream that this node opens.  If this node cannot call the peer, the stream that
-the peer has opened carries everything.  Where there is none at all, since the peer is of an earlier release
-or a proxy lets none through, items travel in POST requests.
+A link has two *lanes*: `control` for heartbeats and other urgent messages, and `entries` for the
+rest. So a large entry never delays a heartbeat. Each lane has a queue, and sends by the first of
+these that is available:
+
+1. The stream that this node has opened to the peer.
+2. The stream that the peer has opened, if this node cannot connect to the peer.
+3. POST requests, if the peer runs a release without streams or a proxy blocks the upgrade.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ from raftdjango.node.bootstrap.decisions import PeerRefused
 from raftdjango.node.transport.batches import OVERHEAD_BYTES, cut, encode_batch, size_of
 from raftdjango.node.transport.calls import UNREACHABLE, Caller, CallRefused, open_stream
 from raftdjango.node.transport.signing import SignatureRefused, frame_keys
-from raftdjango.node.transport.stream import Stream
+from raftdjango.node.transport.stream import PeerStream
 from raftdjango.wire.peer_pb2 import LockMessage, MemberFacts
 
 if TYPE_CHECKING:
@@ -56,18 +60,19 @@ CONTROL = {
     ReadIndexResponse,
     MemberFacts,
 }
+"""The types of items that travel in the control lane."""
 REPEATED_LOCK_MESSAGES = (LockMessage.HOLD, LockMessage.WAITING, LockMessage.WANTED)
 CONTROL_BYTES_MAX = 1024 * 1024
 BATCH_BYTES = 256 * 1024
-"""A batch takes no further items here; a longer one, of one item, is cut into pieces."""
+"""The size up to which items are put into one batch. A larger item is sent in pieces."""
 POST_S = 3.0
-"""After so long with POST requests a stream is tried again."""
-SETTLED_S = 1.0
-"""What has lasted so long may be begun anew at once."""
+"""How long a lane uses POST requests before it tries to open a stream again."""
+STABLE_S = 1.0
+"""A connection that lasts this long counts as working, and resets the backoff for reconnecting."""
 
 
 class LinkOwner(Protocol):
-    """What a link needs of its transport."""
+    """The part of `Transport` that its links use. The methods are documented there."""
 
     @property
     def identity(self) -> PeerIdentity: ...
@@ -89,52 +94,56 @@ class LinkOwner(Protocol):
 
 
 class Link:
-    """See above."""
+    """The two lanes to one peer, and the transport's latest decision about admitting that peer."""
 
     def __init__(self, settings: Settings, peer: Peer, signer: Signer, owner: LinkOwner) -> None:
         self.peer = peer
         self.admitted: tuple[PeerIdentity, int] | None = None
-        """Peer and `Forming.revision` when the peer was let in: the check needs no repetition."""
+        """The peer's identity and `Roster.revision` at its last admission.
+
+        While both are unchanged, the transport does not repeat the check.
+        """
         self.refused = ""
-        """Why it was not let in, if so."""
+        """The code with which the peer was last refused, or empty if it was admitted."""
         large = settings.transaction_bytes_max + OVERHEAD_BYTES
-        self.control = Way("control", CONTROL_BYTES_MAX, large, settings, peer, signer, owner)
-        self.entries = Way("entries", large, large, settings, peer, signer, owner)
-        self.ways = {way.name: way for way in (self.control, self.entries)}
+        self.control = Lane("control", CONTROL_BYTES_MAX, large, settings, peer, signer, owner)
+        self.entries = Lane("entries", large, large, settings, peer, signer, owner)
+        self.lanes = {lane.name: lane for lane in (self.control, self.entries)}
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Begin to carry."""
-        for way in self.ways.values():
-            way.start(loop)
+        """Connect both lanes."""
+        for lane in self.lanes.values():
+            lane.start(loop)
 
     def stop(self) -> None:
-        """End; what is queued is dropped."""
-        for way in self.ways.values():
-            way.stop()
+        """Close both lanes, and drop the queued items."""
+        for lane in self.lanes.values():
+            lane.stop()
 
-    def opened(self, request: Envelope, way: str, writer: asyncio.StreamWriter) -> None:
-        """The peer has opened a stream by `request`."""
-        if way in self.ways:
-            self.ways[way].opened(request, writer)
+    def accept_stream(self, request: Envelope, lane: str, writer: asyncio.StreamWriter) -> None:
+        """Give a stream that the peer has opened to the lane that it names."""
+        if lane in self.lanes:
+            self.lanes[lane].accept_stream(request, writer)
         else:
             writer.transport.abort()
 
     def send(self, item: PeerItem) -> None:
-        """Keep `item` for the next `flush`."""
-        # A holder must not seem silent while its large proposal travels.
+        """Queue an item in its lane until the next `flush`."""
+        # Lock confirmations use the control lane, so that a holder does not seem silent while its
+        # large proposal is being sent.
         is_control = type(item) in CONTROL or (
             type(item) is LockMessage and item.kind in REPEATED_LOCK_MESSAGES
         )
         (self.control if is_control else self.entries).send(item)
 
     def flush(self) -> None:
-        """Have what is queued leave."""
+        """Send the queued items of both lanes."""
         self.control.flush()
         self.entries.flush()
 
 
-class Way:
-    """Carries one kind of items to one peer."""
+class Lane:
+    """A queue of items for one peer, and the streams that carry them."""
 
     def __init__(
         self,
@@ -147,52 +156,51 @@ class Way:
         owner: LinkOwner,
     ) -> None:
         self.name = name
-        self.own: Stream | None = None
-        """The stream that this node has opened."""
-        self.theirs: Stream | None = None
-        """The one that the peer has opened."""
+        self.outgoing: PeerStream | None = None
+        """The stream that this node has opened. Both streams carry items in both directions."""
+        self.incoming: PeerStream | None = None
+        """The stream that the peer has opened."""
         self._queue_bytes_max = queue_bytes_max
         self._large_bytes_max = large_bytes_max
         self._peer = peer
         self._signer = signer
         self._owner = owner
-        self._pause_s = settings.heartbeat_ms / 1000
-        self._pulse_s = settings.election_timeout_ms / 4000
-        self._post_s = settings.election_timeout_ms / 1000
+        self._backoff_s_max = settings.heartbeat_ms / 1000
+        self._keepalive_s = settings.election_timeout_ms / 4000
+        self._post_timeout_s = settings.election_timeout_ms / 1000
         self._jitter = random.Random()  # noqa: S311 - spreads retries, guards nothing
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[None] | None = None
         self._queue: list[PeerItem] = []
         self._queue_bytes = 0
         self._posted: list[PeerItem] = []
-        """Under way in a POST request."""
+        """The items of the POST request that is in flight."""
         self._pieces: Iterator[bytes] | None = None
-        """What is left of a large batch."""
-        self._cutting: Stream | None = None
-        """What carries it."""
-        self._ended = asyncio.Event()
-        """`own` has."""
-        self._is_wanted = asyncio.Event()
-        """Something waits that no stream takes."""
+        """The unsent pieces of a large batch."""
+        self._pieces_stream: PeerStream | None = None
+        """The stream that carries those pieces."""
+        self._outgoing_ended = asyncio.Event()
+        self._has_items = asyncio.Event()
+        """Set when items are queued and there is no stream. It wakes `_send_by_post`."""
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Begin to carry."""
+        """Start the task that keeps the lane connected."""
         self._loop = loop
         self._task = loop.create_task(self._run())
 
     def stop(self) -> None:
-        """End; what is queued is dropped."""
+        """Close the streams, and drop the queued items."""
         self._loop = None
         if self._task is not None:
             self._task.cancel()
-        for stream in (self.own, self.theirs):
+        for stream in (self.outgoing, self.incoming):
             if stream is not None:
                 stream.end()
 
     # -- out -----------------------------------------------------------------------------------
 
     def send(self, item: PeerItem) -> None:
-        """Queue `item`, or tell that there is no room."""
+        """Queue an item, or report it as undelivered if the queue is full."""
         size = size_of(item)
         if self._queue and self._queue_bytes + size > self._queue_bytes_max:
             self._owner.undelivered(self._peer.node_id, [item])
@@ -201,32 +209,32 @@ class Way:
         self._queue_bytes += size
 
     def flush(self) -> None:
-        """Write what is queued, as far as a stream takes it."""
+        """Write queued items for as long as a stream accepts them."""
         if not self._queue and self._pieces is None:
             return
-        # All pieces go the same way, also if a better one opens meanwhile.
-        stream = self._cutting or self.own or self.theirs
+        # All pieces of a batch use the same stream, even if a better one opens meanwhile.
+        stream = self._pieces_stream or self.outgoing or self.incoming
         if stream is None:
-            self._is_wanted.set()
+            self._has_items.set()
             return
-        while stream.is_free and self._pieces is None and self._queue:
+        while stream.is_writable and self._pieces is None and self._queue:
             items, size = self._next_items()
             if size > BATCH_BYTES:
-                self._pieces, self._cutting = cut(items), stream
+                self._pieces, self._pieces_stream = cut(items), stream
             else:
                 stream.write(encode_batch(items))
-        if stream.is_free and self._pieces is not None:
+        if stream.is_writable and self._pieces is not None:
             piece = next(self._pieces, None)
             if piece is None:
-                self._pieces = self._cutting = None
+                self._pieces = self._pieces_stream = None
             else:
                 stream.write(piece)
-            # One at a time: heartbeats to all peers leave in between.
+            # One piece per iteration of the loop lets heartbeats to all peers out in between.
             assert self._loop is not None
             self._loop.call_soon(self.flush)
 
     def _next_items(self) -> tuple[list[PeerItem], int]:
-        """What goes into one batch, one item at least, and about how many bytes."""
+        """Dequeue the items for one batch, at least one. Return them and their approximate size."""
         queue, size = self._queue, self._queue_bytes
         if size <= BATCH_BYTES:
             self._queue, self._queue_bytes = [], 0
@@ -239,35 +247,36 @@ class Way:
 
     # -- streams -------------------------------------------------------------------------------
 
-    def opened(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
-        """The peer has opened a stream; its last one has no use any more."""
-        if self.theirs is not None:
-            self.theirs.end()
+    def accept_stream(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
+        """Use the stream that the peer has just opened, in place of its previous one."""
+        if self.incoming is not None:
+            self.incoming.end()
         there, back = frame_keys(request)
-        self.theirs = self._stream(request.sender, (back, there))
-        self.theirs.begin(writer)
+        self.incoming = self._new_stream(request.sender, (back, there))
+        self.incoming.begin(writer)
         self.flush()
 
-    def _stream(self, sender: PeerIdentity, keys: tuple[bytes, bytes]) -> Stream:
-        return Stream(
-            self, sender, keys, large_bytes_max=self._large_bytes_max, pulse_s=self._pulse_s
+    def _new_stream(self, sender: PeerIdentity, keys: tuple[bytes, bytes]) -> PeerStream:
+        return PeerStream(
+            self, sender, keys, large_bytes_max=self._large_bytes_max, keepalive_s=self._keepalive_s
         )
 
     async def _run(self) -> None:
-        """Have a stream to the peer, or POST requests for a while; and so again."""
+        """Connect to the peer again and again, with exponential backoff after failures."""
         loop = asyncio.get_running_loop()
         failures = 0
         while True:
             began, url = loop.time(), self._peer.url
             try:
-                await self._carry()
+                await self._connect_and_serve()
             except Exception as error:
-                self._failed(error, url)
-            failures = 0 if loop.time() - began > SETTLED_S else failures + 1
-            ceiling = min(self._pause_s, 0.01 * 2 ** min(failures, 10))
+                self._on_failure(error, url)
+            failures = 0 if loop.time() - began > STABLE_S else failures + 1
+            ceiling = min(self._backoff_s_max, 0.01 * 2 ** min(failures, 10))
             await asyncio.sleep(ceiling * self._jitter.uniform(0.5, 1.0))
 
-    async def _carry(self) -> None:
+    async def _connect_and_serve(self) -> None:
+        """Open a stream and wait until it ends. If the peer offers none, send POST requests."""
         try:
             opened = await open_stream(
                 self._peer,
@@ -277,52 +286,52 @@ class Way:
                 self._owner.introduction(),
             )
         except CallRefused as refusal:
-            # An earlier release answers 404, and some proxies let no stream through.
+            # A release without streams answers 404, and some proxies block the upgrade.
             if refusal.code != "no_stream" and not refusal.code.startswith("http_4"):
                 raise
-            await self._post()
+            await self._send_by_post()
             return
-        self.own = self._stream(opened.sender, frame_keys(opened.request))
-        self._ended.clear()
-        self.own.begin(opened.writer, opened.data)
+        self.outgoing = self._new_stream(opened.sender, frame_keys(opened.request))
+        self._outgoing_ended.clear()
+        self.outgoing.begin(opened.writer, opened.data)
         self.flush()
         with contextlib.suppress(TimeoutError):
             # Not wait_for(): in Python 3.11 it drops a cancellation that comes with the event.
-            async with asyncio.timeout(SETTLED_S):
-                await self._ended.wait()
-            return  # Most likely the peer lets this node in no more, and has said why.
+            async with asyncio.timeout(STABLE_S):
+                await self._outgoing_ended.wait()
+            return  # Most likely the peer no longer admits this node, and has logged why.
         self._peer.is_up(self.name)
-        await self._ended.wait()
+        await self._outgoing_ended.wait()
 
     @property
-    def _forming(self) -> Nodes:
-        """Sent along until a cluster id exists, so that the other side can name both lists."""
+    def _bootstrap_nodes(self) -> Nodes:
+        """The `NODES` setting until the cluster has an id, so that a refusal can show both lists."""
         return () if self._owner.identity.cluster else self._owner.nodes
 
     # -- StreamOwner ---------------------------------------------------------------------------
 
     @property
     def identity(self) -> PeerIdentity:
-        """What this node says of itself."""
+        """The identity that this node sends with its messages."""
         return self._owner.identity
 
     def take(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Items from the peer; raises `PeerRefused`."""
+        """Pass items from the peer on to the transport, which may raise `PeerRefused`."""
         self._owner.take(sender, items)
 
-    def on_free(self, stream: Stream) -> None:
-        """A stream takes more."""
+    def on_writable(self, stream: PeerStream) -> None:
+        """Resume sending, because a stream accepts data again."""
         self.flush()
 
-    def on_end(self, stream: Stream, code: str, why: str) -> None:
-        """A stream has ended."""
-        if stream is self._cutting:
-            self._pieces = self._cutting = None
-        if stream is self.own:
-            self.own = None
-            self._ended.set()
-        elif stream is self.theirs:
-            self.theirs = None
+    def on_end(self, stream: PeerStream, code: str, why: str) -> None:
+        """Forget a stream that has ended, and report that items may have been lost."""
+        if stream is self._pieces_stream:
+            self._pieces = self._pieces_stream = None
+        if stream is self.outgoing:
+            self.outgoing = None
+            self._outgoing_ended.set()
+        elif stream is self.incoming:
+            self.incoming = None
         if why:
             self._peer.is_down(self.name, code, why)
         if self._loop is not None:
@@ -330,11 +339,11 @@ class Way:
 
     # -- POST ----------------------------------------------------------------------------------
 
-    async def _post(self) -> None:
-        """Carry by POST requests for a while."""
+    async def _send_by_post(self) -> None:
+        """Send the queued items in POST requests for `POST_S` seconds."""
         loop = asyncio.get_running_loop()
         until = loop.time() + POST_S
-        caller = Caller(self._post_s, self._peer, self._signer)
+        caller = Caller(self._post_timeout_s, self._peer, self._signer)
         thread = ThreadPoolExecutor(1, f"raft-post-{self._peer.node_id}")
         try:
             while loop.time() < until:
@@ -347,10 +356,10 @@ class Way:
                         self._owner.take(reply.sender, reply.items)
                     self._posted = []
                 else:
-                    self._is_wanted.clear()
+                    self._has_items.clear()
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout_at(until):
-                            await self._is_wanted.wait()
+                            await self._has_items.wait()
         finally:
             thread.submit(caller.stop)
             thread.shutdown(wait=False)
@@ -358,13 +367,16 @@ class Way:
     def _next_batches(self) -> Iterable[bytes]:
         self._posted, size = self._next_items()
         if size > BATCH_BYTES:
-            return cut(self._posted, forming=self._forming, named=True)
-        return [encode_batch(self._posted, forming=self._forming)]
+            return cut(self._posted, bootstrap_nodes=self._bootstrap_nodes, with_digest=True)
+        return [encode_batch(self._posted, bootstrap_nodes=self._bootstrap_nodes)]
 
     # -- failures ------------------------------------------------------------------------------
 
-    def _failed(self, error: Exception, url: str) -> None:
-        """There is no way to the peer now: what has waited for one is lost, and Raft repeats."""
+    def _on_failure(self, error: Exception, url: str) -> None:
+        """Log why the peer cannot be reached, and report the unsent items as undelivered.
+
+        The queue is kept if the peer's own stream can carry it. Raft repeats what is lost.
+        """
         match error:
             case CallRefused(code=code, detail=detail, sender=sender):
                 if sender is not None and sender.cluster:
@@ -375,12 +387,12 @@ class Way:
                 code, detail = UNREACHABLE, f"not reachable ({_reason(error)})"
                 self._peer.does_not_answer(url)
             case _:
-                # A way outlives what it carries: without it the peer would be cut off.
+                # The lane must survive any error, or the peer would be cut off for good.
                 logger.error("Peer %s: a batch was dropped.", self._peer.node_id, exc_info=error)
                 code, detail = "error", "a batch was dropped, see above"
         self._peer.is_down(self.name, code, detail)
         lost, self._posted = self._posted, []
-        if self.theirs is None:
+        if self.incoming is None:
             lost += self._queue
             self._queue, self._queue_bytes = [], 0
             self._owner.gone(self._peer.node_id)
@@ -389,7 +401,7 @@ class Way:
 
 
 def _reason(error: OSError) -> str:
-    """In few words; asyncio's own text for a refused connection does not say that it was refused."""
+    """Describe a socket error briefly. asyncio's text does not say that a connection was refused."""
     if error.errno is not None and error.errno > 0:
         return os.strerror(error.errno)
     return error.strerror or str(error) or type(error).__name__

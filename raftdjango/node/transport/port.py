@@ -1,4 +1,4 @@
-"""What the consensus loop needs of the way to its peers; `transport.py` is the real one."""
+"""The interface between a group and its transport. `transport.py` implements it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Forward:
-    """A proposal for the leader.  No protobuf message: one copies its bytes whenever it is asked."""
+    """A proposal that a follower sends to the leader.
+
+    This is not the protobuf message, because that would copy the command on every access.
+    """
 
     proposal_id: bytes
     command: bytes = b""
@@ -26,44 +29,47 @@ if TYPE_CHECKING:
 
 
 class PeerTransport(Protocol):
-    """Carries items to peers, at most once each, in any order, or not at all."""
+    """Sends items to peers. An item may be lost or reordered, but never arrives twice.
+
+    All methods are called on the event loop, and none blocks.
+    """
 
     def send(self, to: NodeId, item: PeerItem) -> None:
-        """As `queue`, and have it leave with all else of this iteration of the loop."""
+        """Queue an item, and flush it with all else from this iteration of the event loop."""
 
     def queue(self, to: NodeId, item: PeerItem) -> None:
-        """Keep an item for the next `flush`; called on the loop, never blocks, drops when full."""
+        """Queue an item until the next `flush`. Drop it if the queue is full."""
 
     def flush(self) -> None:
-        """Have what is queued leave now, as far as it may; called on the loop, never blocks."""
+        """Send the queued items now, as far as the connections accept them."""
 
     def on_members(self) -> None:
-        """The members or their addresses may have changed; called on the loop."""
+        """Adapt to a change of the members or their addresses."""
 
     async def start(self) -> None:
-        """Begin to carry."""
+        """Connect to the peers."""
 
     async def stop(self) -> None:
-        """End; what is queued is dropped."""
+        """Close all connections, and drop the queued items."""
 
 
 class Receiver(Protocol):
-    """What a transport calls, on the loop."""
+    """The callbacks through which a transport reports to its group, on the event loop."""
 
     def on_batch(self, sender: NodeId, items: Sequence[PeerItem]) -> None:
-        """Items from one peer, in the order in which it sent them."""
+        """Handle items from one peer, in the order in which the peer sent them."""
 
     def on_undelivered(self, to: NodeId, items: Sequence[PeerItem]) -> None:
-        """Items that certainly did not arrive, or may not have: they are not sent again by themselves."""
+        """Handle items that may not have arrived. The transport does not send them again."""
 
     def on_cut_off(self, to: NodeId) -> None:
-        """What was sent to this peer last may not have arrived."""
+        """Handle the end of a stream to this peer. The last items sent may not have arrived."""
 
     def on_gone(self, peer: NodeId) -> None:
-        """Nothing connects this node with the peer: most likely its process has ended."""
+        """Handle the loss of all connections to a peer. Most likely its process has ended."""
 
     def on_no_member(self, applied_index: int) -> None:
-        """To a node of the same cluster that has applied so much, this machine is no member."""
+        """Handle a peer's claim that this machine is not a member.
 
-
-TransportFactory = "Callable[[Receiver], PeerTransport]"
+        The peer belongs to the same cluster, and has applied the log up to `applied_index`.
+        """

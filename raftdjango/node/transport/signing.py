@@ -1,23 +1,25 @@
-"""The sender of a peer request, and the proof: envelope, signature, replay window.
+"""Signs and verifies the HTTP requests and responses between peers, and rejects replays.
 
-Every request carries one header and every answer another::
+A request carries the first of these headers, and a response the second. Both have the same fields::
 
-    Authorization:       Raft 1 <from> <to> <cluster> <logged> <forming> <incarnation> <boot> <to_boot> <counter> <mac>
-    Authentication-Info: Raft 1 <from> <to> <cluster> <logged> <forming> <incarnation> <boot> <to_boot> <counter> <mac>
+    Authorization: Raft 1 <fields>
+    Authentication-Info: Raft 1 <fields>
 
-An absent field is `-`.  The mac is keyed BLAKE2b-256 over the direction, method (status for an answer),
-path, group, every field above and the body.  An answer repeats the counter and both boot ids of its
-request, so that it proves to belong to that request and to no other.
+    <from> <to> <cluster> <logged> <nodes_digest> <incarnation> <boot> <to_boot> <counter> <mac>
 
-There is no wall clock.  A request names the boot id of its *receiver*: what was recorded before the
-receiver restarted is stale, and is answered with the new boot id, signed.  What was recorded since
-is caught by a sliding window of counters per (sender, boot).
+An empty field is written as `-`. The mac is keyed BLAKE2b-256 over the direction, the method (or a
+response's status), the path, the group, all other fields and the body. A response repeats the
+counter and the sender's boot id of its request, so it cannot pass for the response to another.
 
-Without a secret the same header travels with `-` for the mac; the node then listens on loopback
-only (`raftdjango.node.http.server` sees to it).
+Replays are rejected without a wall clock. Each process draws a random *boot id*, and a request
+names the boot id of its receiver. A request that was recorded before the receiver restarted is
+therefore stale; the receiver answers it with its new boot id, signed. A request that was recorded
+since then is caught by a sliding window of counters for each sender and boot id.
 
-A request that opens a stream is signed like any other.  From the secret and what makes that request
-unique come the keys for the stream's frames, one for each direction.
+Without a secret the mac is `-`, and `raftdjango.node.http.server` listens on loopback only.
+
+A request that opens a stream is signed like any other. The two keys for the stream's frames are
+derived from the secret and from that request's boot ids and counter.
 """
 
 from __future__ import annotations
@@ -39,45 +41,45 @@ VERSION = "1"
 REQUEST_HEADER = "Authorization"
 RESPONSE_HEADER = "Authentication-Info"
 WINDOW = 4096
-"""Counters that may be overtaken: far more than a peer can have under way."""
+"""By how many later requests a request may be overtaken. A peer has far fewer in flight."""
 BOOTS_MAX = 64
-"""Replay windows kept; beyond it this node takes a new boot id, which makes all of them stale."""
+"""The most replay windows that a node keeps. Then it draws a new boot id and drops them all."""
 HEADER_MAX = 2048
 
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """What a node says of itself with every message."""
+    """The identity that a node sends with every request and response."""
 
     node_id: str
     cluster: bytes = b""
-    """Cluster id that its database has applied; empty until then."""
+    """The cluster id in the node's database. Empty until the node has applied that entry."""
     logged: bytes = b""
-    """Cluster id in its log that it has not applied; empty where there is none."""
+    """A cluster id that is in the node's log but not applied yet. Otherwise empty."""
     forming: bytes = b""
-    """Digest of the initial configuration."""
+    """The digest of the nodes with which the cluster was, or would be, bootstrapped."""
     incarnation: bytes = b""
-    """Of its data directory."""
+    """The random id of the node's data directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """The header's fields, of a request or of an answer."""
+    """The fields of the signed header of a request or a response."""
 
     sender: PeerIdentity
     receiver: str
     boot: bytes
-    """Of the sender."""
+    """The sender's boot id."""
     receiver_boot: bytes
-    """As the sender knows it; empty at first contact."""
+    """The receiver's boot id as the sender knows it. Empty at first contact."""
     counter: int
-    """Of the request, in its answer too."""
+    """The number of the request. A response repeats it."""
     key: bytes = field(default=b"", repr=False, compare=False)
-    """With which it was signed."""
+    """The key with which the header was signed."""
 
 
 class SignatureRefused(Exception):
-    """The message proves nothing: `code` for machines, the text for people."""
+    """A request or response failed verification. `code` is for programs, `detail` for people."""
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(detail)
@@ -86,7 +88,7 @@ class SignatureRefused(Exception):
 
 
 class StaleBoot(SignatureRefused):
-    """A genuine request made for an earlier life of this process; `envelope` says whose."""
+    """A request is correctly signed, but names another boot id than this process has now."""
 
     def __init__(self, envelope: Envelope) -> None:
         super().__init__("stale_boot", "This node has restarted; send again to its new boot id.")
@@ -94,7 +96,7 @@ class StaleBoot(SignatureRefused):
 
 
 class ReplayWindow:
-    """Counters seen of one (sender, boot): each is accepted once, out of order within `WINDOW`."""
+    """The counters received from one boot of one sender. They may come out of order by `WINDOW`."""
 
     __slots__ = ("_seen", "_top")
 
@@ -103,7 +105,7 @@ class ReplayWindow:
         self._seen = 0
 
     def accept(self, counter: int) -> bool:
-        """Take `counter`; False if it was taken before or is too old to tell."""
+        """Record a counter. Return False if it was seen before, or is too old to tell."""
         ahead = counter - self._top
         if ahead > 0:
             kept = (self._seen << ahead) if ahead < WINDOW else 0
@@ -117,7 +119,7 @@ class ReplayWindow:
 
 
 def _parties(sender: PeerIdentity, receiver: str, boot: bytes, receiver_boot: bytes) -> str:
-    """All of a header but its counter and mac: the same from request to request."""
+    """Return the part of a header before the counter and the mac."""
     fields = (
         SCHEME,
         VERSION,
@@ -155,7 +157,7 @@ def _malformed() -> SignatureRefused:
 
 
 def _decode(header: str) -> tuple[Envelope, str, str]:
-    """The envelope, the text that the mac covers, and the mac."""
+    """Parse a header. Return its envelope, the text that the mac covers, and the mac."""
     text, _, mac = header.rpartition(" ")
     parties, _, number = text.rpartition(" ")
     sender, receiver, boot, receiver_boot = _parse_parties(parties)
@@ -165,9 +167,9 @@ def _decode(header: str) -> tuple[Envelope, str, str]:
 
 
 def frame_keys(request: Envelope) -> tuple[bytes, bytes]:
-    """Keys of the stream that `request` opened: for frames of its sender, and for those of its receiver.
+    """Return the keys for the stream that `request` opened: the sender's, then the receiver's.
 
-    No two streams have the same: a receiver takes a counter once in its life, and names that life.
+    No two streams share keys, because a receiver accepts a counter only once per boot id.
     """
     about = b"%s %s %d" % (request.boot, request.receiver_boot, request.counter)
 
@@ -180,15 +182,16 @@ def frame_keys(request: Envelope) -> tuple[bytes, bytes]:
 
 
 def _key(secret: str) -> bytes:
-    """A key of the length that BLAKE2b takes, from a secret of any length."""
+    """Derive a key of the length that BLAKE2b needs from a secret of any length."""
     return hashlib.blake2b(secret.encode(), person=b"raftdjango peer").digest()
 
 
 class Signer:
-    """Signs for one node in one group, and verifies what its peers signed.
+    """Signs for one node in one group, and verifies the signatures of its peers.
 
-    `sign_request` and `verify_response` are called on the loop and by the threads that carry large
-    batches, the other two on the loop; what they share is immutable or a counter of C.
+    Any thread may call `sign_request`, `sign_response` and `verify_response`, because
+    `itertools.count` is atomic and they change nothing else. Only the event loop may call
+    `verify_request`.
     """
 
     def __init__(
@@ -204,11 +207,11 @@ class Signer:
 
     def _mac(self, key: bytes, what: str, path: str, text: str, body: bytes) -> str:
         head = f"raftdjango peer\n{what}\n{path}\n{self._group}\n{text}\n".encode()
-        # OpenSSL's HMAC lets go of the GIL for every digest, however short, and getting it back
-        # costs a busy node more than the digest.  Keyed BLAKE2 is a MAC by design (RFC 7693, 2.9).
+        # OpenSSL's HMAC releases the GIL for every digest, however short, and getting it back costs
+        # a busy node more than the digest. Keyed BLAKE2 is a MAC by design (RFC 7693, 2.9).
         return hashlib.blake2b(head + body, key=key, digest_size=32).hexdigest()
 
-    def _seal(self, what: str, path: str, envelope: Envelope, body: bytes) -> str:
+    def _sign(self, what: str, path: str, envelope: Envelope, body: bytes) -> str:
         parties = _parties(
             envelope.sender, envelope.receiver, envelope.boot, envelope.receiver_boot
         )
@@ -216,7 +219,7 @@ class Signer:
         mac = self._mac(self._key, what, path, text, body) if self._key else "-"
         return f"{text} {mac}"
 
-    def _check(self, what: str, path: str, header: str, body: bytes) -> Envelope:
+    def _verify(self, what: str, path: str, header: str, body: bytes) -> Envelope:
         envelope, text, mac = _decode(header)
         if envelope.receiver != self._node_id:
             raise SignatureRefused(
@@ -258,13 +261,13 @@ class Signer:
         receiver: str,
         boot: bytes,
     ) -> tuple[str, Envelope]:
-        """Header of a request to `receiver`, whose boot id is believed to be `boot`."""
+        """Return the header and the envelope of a request. `boot` is the receiver's last known id."""
         envelope = Envelope(sender, receiver, self.boot, boot, next(self._counter), self._key)
-        return self._seal(f"request {method}", path, envelope, body), envelope
+        return self._sign(f"request {method}", path, envelope, body), envelope
 
     def verify_request(self, method: str, path: str, header: str, body: bytes) -> Envelope:
-        """The sender of this request; raises `SignatureRefused`.  A request is accepted once."""
-        envelope = self._check(f"request {method}", path, header, body)
+        """Return a request's envelope. Raise `SignatureRefused` if it is forged or replayed."""
+        envelope = self._verify(f"request {method}", path, header, body)
         if envelope.receiver_boot != self.boot:
             raise StaleBoot(envelope)
         if not self._window(envelope).accept(envelope.counter):
@@ -277,7 +280,7 @@ class Signer:
         key = (envelope.sender.node_id, envelope.boot)
         if key not in self._windows:
             if len(self._windows) >= BOOTS_MAX:
-                # A window must not be forgotten while its requests could still be replayed.
+                # Forgetting a window would allow replays, unless the boot id changes too.
                 self._windows.clear()
                 self.boot = os.urandom(16)
                 raise StaleBoot(envelope)
@@ -287,17 +290,17 @@ class Signer:
     def sign_response(
         self, status: int, path: str, body: bytes, *, request: Envelope, sender: PeerIdentity
     ) -> str:
-        """Header of the answer to `request`."""
+        """Return the header of the response to `request`."""
         envelope = Envelope(
             sender, request.sender.node_id, self.boot, request.boot, request.counter
         )
-        return self._seal(f"response {status}", path, envelope, body)
+        return self._sign(f"response {status}", path, envelope, body)
 
     def verify_response(
         self, status: int, path: str, header: str, body: bytes, *, request: Envelope
     ) -> Envelope:
-        """The node that answered `request`; raises `SignatureRefused`."""
-        envelope = self._check(f"response {status}", path, header, body)
+        """Return the envelope of the response to `request`, or raise `SignatureRefused`."""
+        envelope = self._verify(f"response {status}", path, header, body)
         if (
             envelope.counter != request.counter
             or envelope.receiver_boot != request.boot

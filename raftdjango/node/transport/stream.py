@@ -1,9 +1,12 @@
-"""A stream: one connection on which this node and a peer send each other batches, in frames.
+"""A stream is a lasting connection on which two nodes send each other batches, in frames.
 
-A frame is length, counter, MAC and a `peer.Batch`.  The keys are those of this connection alone, and the
-counters of each direction have no gap, so nothing can be changed, left out, or sent again.  What is
-wrong ends the stream; both sides open new ones.  Nothing is answered.  Where nothing else is to be said, a
-stream says so a few times a second: a peer that is silent is gone or cut off.
+A frame consists of a length, a counter, a message authentication code (MAC) and a `Batch`. Each
+connection has its own keys, and the counter of each direction has no gaps, so no frame can be
+changed, dropped or replayed unnoticed. A bad frame ends the stream, and the nodes open a new one.
+Frames are not acknowledged.
+
+An idle stream sends an empty frame a few times a second, so silence means that the peer is dead or
+cut off.
 """
 
 from __future__ import annotations
@@ -32,34 +35,35 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-HEAD = Struct(">IQ16s")
-"""Length of the batch, counter, MAC over both and the batch."""
-COVERED = Struct(">IQ")
+HEADER = Struct(">IQ16s")
+"""A frame's header: the batch's length, the counter, and the MAC over both and the batch."""
+SIGNED_HEADER = Struct(">IQ")
+"""The part of the header that the MAC covers."""
 FRAME_BYTES_MAX = 512 * 1024
-"""Longest batch in a frame."""
-SILENT_PULSES = 4
-"""After so many without a byte the peer is given up."""
+"""The size of the largest batch in one frame."""
+SILENT_TICKS_MAX = 4
+"""A stream ends after this many keepalive intervals without a byte from the peer."""
 
 
 class StreamOwner(Protocol):
-    """Whom a stream tells."""
+    """The callbacks through which a stream reports to its lane."""
 
     @property
     def identity(self) -> PeerIdentity:
-        """What this node says of itself."""
+        """The identity that this node sends with its messages."""
 
     def take(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Items from the peer; raises `PeerRefused`."""
+        """Handle items from the peer, or raise `PeerRefused` to end the stream."""
 
-    def on_free(self, stream: Stream) -> None:
-        """It takes more."""
+    def on_writable(self, stream: PeerStream) -> None:
+        """Resume sending, because the stream accepts data again."""
 
-    def on_end(self, stream: Stream, code: str, why: str) -> None:
-        """It has ended; `code` is empty where the peer or the network ended it."""
+    def on_end(self, stream: PeerStream, code: str, why: str) -> None:
+        """Handle the end of the stream. `code` is empty if the peer or the network ended it."""
 
 
-class Stream(asyncio.Protocol):
-    """See above.  Lives on the loop."""
+class PeerStream(asyncio.Protocol):
+    """One end of a stream. It is used on the event loop only."""
 
     def __init__(
         self,
@@ -68,41 +72,41 @@ class Stream(asyncio.Protocol):
         keys: tuple[bytes, bytes],
         *,
         large_bytes_max: int,
-        pulse_s: float,
+        keepalive_s: float,
     ) -> None:
-        """`keys`: of the frames that go out, and of those that come in."""
-        self.is_free = False
-        """Whether what is written now leaves at once."""
+        """`keys` are the MAC keys for outgoing and for incoming frames, in that order."""
+        self.is_writable = False
+        """Whether the socket has accepted all that was written so far."""
         self._owner = owner
         self._sender = sender
-        self._told: PeerIdentity | None = None
+        self._sent_identity: PeerIdentity | None = None
         self._out_key, self._in_key = (blake2b(key=key, digest_size=16) for key in keys)
         self._sent = self._received = 0
         self._buffer = bytearray()
         self._assembly = Assembly(large_bytes_max)
-        self._pulse_s = pulse_s
-        self._silent = 0
-        self._has_spoken = False
+        self._keepalive_s = keepalive_s
+        self._silent_ticks = 0
+        self._has_written = False
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._transport: asyncio.Transport | None = None
 
     def begin(self, writer: asyncio.StreamWriter, data: bytes = b"") -> None:
-        """Take a connection over from HTTP; `data` has come already."""
-        self._writer = writer  # It would close the connection if it were forgotten.
+        """Take over a connection after the HTTP upgrade. `data` was read from it already."""
+        self._writer = writer  # A writer that is garbage collected closes its connection.
         self._transport = sending_at_once(writer.transport)
         self._transport.set_protocol(self)
-        self.is_free = True
-        self._await_pulse()
+        self.is_writable = True
+        self._schedule_tick()
         if data:
             self.data_received(data)
 
     def end(self, code: str = "stopped", why: str = "") -> None:
-        """Close the connection."""
+        """Close the connection, and tell the owner why."""
         if self._transport is not None:
             transport, self._transport = self._transport, None
-            self.is_free = False
+            self.is_writable = False
             if self._timer is not None:
                 self._timer.cancel()
             transport.abort()
@@ -111,62 +115,63 @@ class Stream(asyncio.Protocol):
     # -- out -----------------------------------------------------------------------------------
 
     def write(self, batch: bytes) -> None:
-        """Send a batch."""
+        """Send a batch in one frame, together with this node's identity if that has changed."""
         if self._transport is None:
             return
         identity = self._owner.identity
-        if identity is not self._told:
-            self._told = identity
-            told = NodeIdentity(
-                cluster=identity.cluster, logged=identity.logged, forming=identity.forming
+        if identity is not self._sent_identity:
+            self._sent_identity = identity
+            update = NodeIdentity(
+                cluster=identity.cluster, logged=identity.logged, nodes_digest=identity.forming
             )
-            batch += Batch(identity=told).SerializeToString()  # Joined, two messages are one.
+            # Protobuf merges concatenated messages into one.
+            batch += Batch(identity=update).SerializeToString()
         self._sent += 1
-        self._has_spoken = True
+        self._has_written = True
         mac = _mac(self._out_key, self._sent, batch)
-        self._transport.write(HEAD.pack(len(batch), self._sent, mac) + batch)
+        self._transport.write(HEADER.pack(len(batch), self._sent, mac) + batch)
 
     def pause_writing(self) -> None:
-        """The peer or the network does not keep up."""
-        self.is_free = False
+        """Stop accepting batches, because the peer or the network does not keep up."""
+        self.is_writable = False
 
     def resume_writing(self) -> None:
-        """All that was written has left."""
+        """Accept batches again, because the socket has taken all that was written."""
         if self._transport is not None:
-            self.is_free = True
-            self._owner.on_free(self)
+            self.is_writable = True
+            self._owner.on_writable(self)
 
-    def _await_pulse(self) -> None:
-        """All streams of a node have theirs at one moment, so that it wakes up once for them."""
-        # A tenth more, since a timer may be early by the clock's resolution.
-        number = int(self._loop.time() / self._pulse_s + 1.1)
-        self._timer = self._loop.call_at(number * self._pulse_s, self._pulse)
+    def _schedule_tick(self) -> None:
+        """Set the keepalive timer. All streams tick at the same moment, so the node wakes once."""
+        # The extra tenth allows for a timer that fired early by the clock's resolution.
+        number = int(self._loop.time() / self._keepalive_s + 1.1)
+        self._timer = self._loop.call_at(number * self._keepalive_s, self._on_tick)
 
-    def _pulse(self) -> None:
-        self._await_pulse()
-        self._silent += 1
-        if self._silent > SILENT_PULSES:
+    def _on_tick(self) -> None:
+        self._schedule_tick()
+        self._silent_ticks += 1
+        if self._silent_ticks > SILENT_TICKS_MAX:
             self.end("silent", "nothing is heard from it")
-        elif self.is_free and not self._has_spoken:
+        elif self.is_writable and not self._has_written:
             self.write(b"")
-        self._has_spoken = False
+        self._has_written = False
 
     # -- in ------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Take every frame that is whole."""
-        self._silent = 0
+        """Verify and deliver every complete frame."""
+        self._silent_ticks = 0
         buffer = self._buffer
         buffer += data
-        while self._transport is not None and len(buffer) >= HEAD.size:
-            size, counter, mac = HEAD.unpack_from(buffer)
+        while self._transport is not None and len(buffer) >= HEADER.size:
+            size, counter, mac = HEADER.unpack_from(buffer)
             if size > FRAME_BYTES_MAX:
                 self.end("too_large", f"it sent a frame of {size} bytes")
                 return
-            end = HEAD.size + size
+            end = HEADER.size + size
             if len(buffer) < end:
                 return
-            batch = bytes(memoryview(buffer)[HEAD.size : end])
+            batch = bytes(memoryview(buffer)[HEADER.size : end])
             del buffer[:end]
             self._received += 1
             if counter != self._received:
@@ -174,19 +179,22 @@ class Stream(asyncio.Protocol):
             elif not compare_digest(mac, _mac(self._in_key, counter, batch)):
                 self.end("bad_signature", "it sent a frame whose signature does not fit")
             elif batch:
-                self._take(batch)
+                self._on_frame(batch)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The peer or the network has ended it."""
+        """End the stream, because the peer or the network has closed the connection."""
         self.end("")
 
-    def _take(self, data: bytes) -> None:
+    def _on_frame(self, data: bytes) -> None:
         try:
             batch = Batch.FromString(data)
             if batch.HasField("identity"):
-                told = batch.identity
+                update = batch.identity
                 self._sender = replace(
-                    self._sender, cluster=told.cluster, logged=told.logged, forming=told.forming
+                    self._sender,
+                    cluster=update.cluster,
+                    logged=update.logged,
+                    forming=update.nodes_digest,
                 )
             if batch.HasField("fragment"):
                 items = self._assembly.add(batch.fragment)
@@ -206,5 +214,5 @@ class Stream(asyncio.Protocol):
 
 def _mac(key: blake2b, counter: int, batch: bytes) -> bytes:
     mac = key.copy()
-    mac.update(COVERED.pack(len(batch), counter) + batch)
+    mac.update(SIGNED_HEADER.pack(len(batch), counter) + batch)
     return mac.digest()

@@ -1,10 +1,13 @@
-"""What each peer may say, and to whom this node speaks; how the bytes travel is the business of `links`.
+"""Keeps a link to each member of a group, and checks which peers and messages may come in.
 
-Everything here runs on the loop.
-Items are carried at most once and may be lost, reordered or late; Raft is made for that.
+Everything here runs on the event loop. An item never arrives twice, but may be lost, reordered or
+late, which Raft tolerates.
 
-The way of a message: `Transport.queue`, `Way.flush`, `Stream.write`; on the other node `Stream.data_received`,
-`Transport.take`, `Receiver.on_batch`.
+An outgoing message passes `Transport.queue`, `Lane.flush` and `PeerStream.write`. On the other node
+it passes `PeerStream.data_received`, `Transport.deliver` and `Receiver.on_batch`.
+
+A peer has a *name*, which identifies its machine, and a *member id*, under which Raft knows it. The
+two differ once a machine has joined again with a new data directory.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-_SPEAKERS = {
+_SENDER_FIELDS = {
     kind: next(
         role
         for role in ("leader", "follower", "candidate", "voter", "member")
@@ -50,27 +53,29 @@ _SPEAKERS = {
     )
     for kind in get_args(Message)
 }
-"""By the kind of a message of the core: the field that names its sender.  `Forming` judges only these
-items: the others have no say in elections."""
+"""For each type of Raft message, the field that names its sender.
+
+The roster filters only these types, because other items do not affect elections.
+"""
 
 
 def messages_path(group: str) -> str:
-    """Path of a group's `messages` endpoint, as it is signed."""
+    """Return the path of a group's `messages` endpoint."""
     return f"/raft/v1/{group}/messages"
 
 
 def copy_path(group: str) -> str:
-    """Path of a group's `copy` endpoint."""
+    """Return the path of a group's `copy` endpoint."""
     return f"/raft/v1/{group}/copy"
 
 
 def members_path(group: str) -> str:
-    """Path of a group's `members` endpoint."""
+    """Return the path of a group's `members` endpoint."""
     return f"/raft/v1/{group}/members"
 
 
 class Transport:
-    """A group's `PeerTransport`."""
+    """The `PeerTransport` of one group, over HTTP."""
 
     def __init__(
         self,
@@ -89,29 +94,29 @@ class Transport:
         self._path = messages_path(group)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._links: dict[str, Link] = {}
-        """By name."""
+        """The link to each peer, by the peer's name."""
         self._unflushed: dict[Link, None] = {}
         self._flush_is_due = False
         self._strangers: dict[str, str] = {}
-        """Why nodes that are no members were refused, by name: it is told once."""
+        """The last refusal code for each non-member, so that each refusal is logged only once."""
         self._assemblies: dict[str, Assembly] = {}
-        """What has come of large batches in POST requests, by the sender's name."""
+        """The incomplete large batch that each peer is sending in POST requests."""
         self.on_members()
 
     async def start(self) -> None:
-        """Begin to carry."""
+        """Connect to the peers."""
         self._loop = asyncio.get_running_loop()
         for link in self._links.values():
             link.start(self._loop)
 
     async def stop(self) -> None:
-        """End; what is queued is dropped."""
+        """Close all connections, and drop the queued items."""
         self._loop = None
         for link in self._links.values():
             link.stop()
 
     def on_members(self) -> None:
-        """Have a link to each member, to where it is called now."""
+        """Add, remove and redirect links, so that they match the members and their addresses."""
         members = self.forming.members
         self._strangers.clear()
         for name in [name for name in self._links if name not in members]:
@@ -132,24 +137,24 @@ class Transport:
     # -- out -----------------------------------------------------------------------------------
 
     def send(self, to: str, item: PeerItem) -> None:
-        """As `queue`, and have it leave with all else of this iteration of the loop."""
+        """Queue an item, and flush it with all else from this iteration of the event loop."""
         self.queue(to, item)
         if not self._flush_is_due and self._loop is not None:
             self._flush_is_due = True
             self._loop.call_soon(self.flush)
 
     def queue(self, to: str, item: Any) -> None:
-        """Keep `item` for the next `flush`; called on the loop, never blocks, drops it when full."""
+        """Queue an item until the next `flush`. Drop it if the queue is full."""
         name = member_name(to)
         link = self._links.get(name)
         if link is None or self.forming.members[name].node_id != to:
             return  # Another machine has taken that member's place.
-        if type(item) not in _SPEAKERS or self.forming.lets_out(item):
+        if type(item) not in _SENDER_FIELDS or self.forming.lets_out(item):
             link.send(item)
             self._unflushed[link] = None
 
     def flush(self) -> None:
-        """Have what is queued leave now."""
+        """Send the queued items now."""
         self._flush_is_due = False
         links, self._unflushed = self._unflushed, {}
         for link in links:
@@ -158,39 +163,43 @@ class Transport:
     # -- in ------------------------------------------------------------------------------------
 
     def meet(self, sender: PeerIdentity, introduction: Batch) -> None:
-        """A peer asks for a stream; raises `PeerRefused`.
+        """Admit a peer that asks for a stream, or raise `PeerRefused`.
 
-        It may have joined while this node was away, and be the only one that can lead.  Then this node
-        cannot wait for its own log to tell, and goes by the peer's table, which is committed.
+        The peer may have joined while this node was down, and may be the only node that can lead.
+        This node would then never learn of the peer from its own log. So it adopts the table of
+        members that the peer sends along, if that is newer. The table is committed.
         """
-        me, told = self.identity, introduction.members
+        me, table = self.identity, introduction.members
         known = self.forming.members.get(sender.node_id)
         is_new = known is None or known.incarnation != sender.incarnation
         if (
             is_new
             and me.cluster
             and sender.cluster == me.cluster
-            and told.index > self.forming.rows_index
+            and table.index > self.forming.rows_index
         ):
             rows = [
                 MemberRow(row.id, row.url, row.incarnation, MemberRole(row.role))
-                for row in told.rows
+                for row in table.rows
             ]
-            if any(row.node_id == self._member(me.node_id) for row in rows):
-                self.forming.has_members(rows, told.index)
+            if any(row.node_id == self._member_id(me.node_id) for row in rows):
+                self.forming.has_members(rows, table.index)
                 self.on_members()
         self.admit(sender, nodes_of(introduction))
 
-    def open(self, request: Envelope, way: str, writer: StreamWriter) -> None:
-        """A peer that was admitted opens a stream by `request`."""
+    def open(self, request: Envelope, lane: str, writer: StreamWriter) -> None:
+        """Take over the connection on which an admitted peer has requested a stream."""
         link = self._links.get(request.sender.node_id)
         if self._loop is None or link is None:
             writer.transport.abort()
         else:
-            link.opened(request, way, writer)
+            link.accept_stream(request, lane, writer)
 
     def receive(self, sender: PeerIdentity, batch: Batch) -> Batch:
-        """Take the batch of a POST request; what to answer.  Raises `PeerRefused` and `Malformed`."""
+        """Deliver the batch of a POST request, and return the batch for the response.
+
+        Raise `PeerRefused` if the sender is not admitted, and `Malformed` for bad bytes.
+        """
         self.admit(sender, nodes_of(batch))
         if not batch.HasField("fragment"):
             self.take(sender, decode_batch(batch))
@@ -201,18 +210,19 @@ class Transport:
         items = assembly.add(piece)
         if items is not None:
             self.take(sender, items)
-        held = len(assembly) if items is None else piece.size
-        return Batch(fragment=Fragment(digest=piece.digest, received=held))
+        received = len(assembly) if items is None else piece.size
+        return Batch(fragment=Fragment(digest=piece.digest, received=received))
 
     def take(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Hand the node what `sender` may say of this; raises `PeerRefused` if that is nothing."""
+        """Pass the items that `sender` may send to the receiver, or raise `PeerRefused`."""
         self.admit(sender)
-        member = self._member(sender.node_id)
+        member = self._member_id(sender.node_id)
         allowed = []
         item: Any
         for item in items:
-            role = _SPEAKERS.get(type(item))
-            # A machine that lost its disk and is let in anew has forgotten what it voted under its old name.
+            role = _SENDER_FIELDS.get(type(item))
+            # A machine that lost its disk and joined again has forgotten its votes, so it must not
+            # speak under its old member id.
             if role is None or (
                 getattr(item, role) == member and self.forming.lets_in(sender, item)
             ):
@@ -221,21 +231,24 @@ class Transport:
             self._receiver.on_batch(member, allowed)
 
     def admit(self, sender: PeerIdentity, nodes: Nodes = ()) -> None:
-        """Raise `PeerRefused` unless `sender` may take part.  `nodes`: what it would form from."""
+        """Raise `PeerRefused` unless `sender` may take part in the group.
+
+        `nodes` is the sender's `NODES` setting, which only appears in the error message.
+        """
         link = self._links.get(sender.node_id)
         if link is not None and link.admitted == (sender, self.forming.revision):
             return
         try:
             self.forming.admit(sender, lambda: nodes)
             if link is None:
-                # A member that this transport was not started with.
+                # The roster knows the member, but `on_members` has not made its link yet.
                 raise PeerRefused("not_a_member", f"Node {sender.node_id!r} is not known here.")
         except PeerRefused as error:
-            self._tell_refusal(sender.node_id, link, error)
+            self._log_refusal(sender.node_id, link, error)
             raise
         link.admitted, link.refused = (sender, self.forming.revision), ""
 
-    def _tell_refusal(self, name: str, link: Link | None, error: PeerRefused) -> None:
+    def _log_refusal(self, name: str, link: Link | None, error: PeerRefused) -> None:
         before = link.refused if link is not None else self._strangers.get(name)
         if before != error.code:
             logger.warning("Group %r refuses a peer: %s", self.group, error.detail)
@@ -248,18 +261,21 @@ class Transport:
 
     @property
     def identity(self) -> PeerIdentity:
-        """What this node says of itself."""
+        """The identity that this node sends with its messages."""
         return self.forming.identity
 
     @property
     def nodes(self) -> Nodes:
-        """The configuration this node would form from."""
+        """The nodes with which this node would bootstrap a cluster."""
         return self.forming.nodes
 
     def introduction(self) -> bytes:
-        """The batch with which this node asks for a stream: see `meet`."""
+        """Return the batch with which this node asks a peer for a stream.
+
+        It holds the `NODES` setting before the bootstrap, and the table of members after it.
+        """
         if not self.identity.cluster:
-            return encode_batch([], forming=self.nodes)
+            return encode_batch([], bootstrap_nodes=self.nodes)
         batch = Batch()
         batch.members.index = self.forming.rows_index
         for row in self.forming.rows.values():
@@ -269,28 +285,28 @@ class Transport:
         return batch.SerializeToString()
 
     def undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
-        """These may not have arrived."""
-        self._receiver.on_undelivered(self._member(to), items)
+        """Report items that may not have arrived."""
+        self._receiver.on_undelivered(self._member_id(to), items)
 
     def cut_off(self, name: str) -> None:
-        """A stream has ended."""
-        self._receiver.on_cut_off(self._member(name))
+        """Report that a stream to a peer has ended."""
+        self._receiver.on_cut_off(self._member_id(name))
 
     def gone(self, name: str) -> None:
-        """There is neither a stream nor a way to open one."""
-        self._receiver.on_gone(self._member(name))
+        """Report that there is no stream to a peer, and that none can be opened."""
+        self._receiver.on_gone(self._member_id(name))
 
     def refused(self, sender: PeerIdentity, refusal: CallRefused) -> None:
-        """A member of a cluster refuses this node."""
+        """Handle a refusal by a peer that belongs to a cluster."""
         # A wiped node must learn even from a refusal that the cluster exists.
         with contextlib.suppress(PeerRefused):
             self.admit(sender)
-        # A database that was lost names no cluster, but the log does.
+        # If the database was lost, only the log still has the cluster id.
         mine = self.forming.identity.cluster or self.forming.identity.logged
         if refusal.code in NO_MEMBER and sender.cluster == mine:
             self._receiver.on_no_member(refusal.applied_index)
 
-    def _member(self, name: str) -> str:
-        """What the consensus calls a peer."""
+    def _member_id(self, name: str) -> str:
+        """Return the id under which Raft knows the peer with this name."""
         member = self.forming.members.get(name)
         return name if member is None else member.node_id

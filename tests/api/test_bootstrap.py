@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.api.machines import GROUP, Machines, on_machines, until
+from tests.api.machines import GROUP, Machines, on_machines
+from tests.waiting import await_until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -17,10 +18,10 @@ def test_one_node_first_and_the_others_later(tmp_path: Path) -> None:
         await machines.start("n1")
         alone = machines.nodes["n1"].groups[GROUP]
         # It has tried, and must not have formed anything.
-        await until(lambda: alone.status()["role"] == "pre_candidate")
+        await await_until(lambda: alone.status()["role"] == "pre_candidate", "a pre-vote")
         assert machines.ids() == {"n1": b""}
         await machines.start("n2", "n3")
-        await until(lambda: machines.formed() and machines.bound())
+        await await_until(lambda: machines.formed() and machines.bound(), "the bootstrap")
 
     on_machines(tmp_path, scenario)
 
@@ -28,10 +29,10 @@ def test_one_node_first_and_the_others_later(tmp_path: Path) -> None:
 def test_a_late_third_node(tmp_path: Path) -> None:
     async def scenario(machines: Machines) -> None:
         await machines.start("n1", "n2")
-        await until(machines.formed)
+        await await_until(machines.formed, "the bootstrap")
         before = machines.ids()["n1"]
         await machines.start("n3")
-        await until(lambda: machines.formed() and machines.bound())
+        await await_until(lambda: machines.formed() and machines.bound(), "the bootstrap")
         assert machines.ids()["n3"] == before
 
     on_machines(tmp_path, scenario)
@@ -42,8 +43,8 @@ def test_differing_lists(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> No
         await machines.start("n1", "n2")
         other = {**machines.urls, "n4": "http://127.0.0.1:9"}
         await machines.start("n3", nodes=other)
-        await until(lambda: machines.ids()["n1"] and machines.ids()["n2"])
-        await until(lambda: "Make them equal on every node" in caplog.text)
+        await await_until(lambda: machines.ids()["n1"] and machines.ids()["n2"], "two cluster ids")
+        await await_until(lambda: "Make them equal on every node" in caplog.text, "the log message")
         assert not machines.ids()["n3"]
 
     on_machines(tmp_path, scenario)
@@ -55,11 +56,11 @@ def test_a_changed_list_changes_no_member_once_there_is_an_id(
 ) -> None:
     async def scenario(machines: Machines) -> None:
         await machines.start("n1", "n2", "n3")
-        await until(lambda: machines.formed() and machines.bound())
+        await await_until(lambda: machines.formed() and machines.bound(), "the bootstrap")
         await machines.stop("n3")
         await machines.start("n3", nodes={"n3": machines.urls["n3"], "n9": "http://127.0.0.1:9"})
-        await until(machines.formed)
-        await until(lambda: machines.nodes["n3"].groups[GROUP].status()["leader"])
+        await await_until(machines.formed, "the bootstrap")
+        await await_until(lambda: machines.nodes["n3"].groups[GROUP].status()["leader"], "a leader")
 
     on_machines(tmp_path, scenario)
     assert "raftctl" in caplog.text
@@ -69,17 +70,20 @@ def test_a_changed_list_changes_no_member_once_there_is_an_id(
 def test_a_wiped_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(machines: Machines) -> None:
         await machines.start("n1", "n2", "n3")
-        await until(lambda: machines.formed() and machines.bound())
+        await await_until(lambda: machines.formed() and machines.bound(), "the bootstrap")
         await machines.wipe("n3")
         await machines.start("n3")
-        await until(lambda: "manage.py raftctl replace" in caplog.text)
+        await await_until(lambda: "manage.py raftctl replace" in caplog.text, "the log message")
         assert not machines.ids()["n3"]
         # A restart of the others changes nothing: the log has it.
         await machines.stop("n1", "n2")
         caplog.clear()
         await machines.start("n1", "n2")
-        await until(lambda: machines.nodes["n1"].groups[GROUP].status()["leader"] in ("n1", "n2"))
-        await until(lambda: "manage.py raftctl replace" in caplog.text)
+        await await_until(
+            lambda: machines.nodes["n1"].groups[GROUP].status()["leader"] in ("n1", "n2"),
+            "a leader",
+        )
+        await await_until(lambda: "manage.py raftctl replace" in caplog.text, "the log message")
         assert not machines.ids()["n3"]
 
     on_machines(tmp_path, scenario)
@@ -88,15 +92,19 @@ def test_a_wiped_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
 def test_two_wiped_nodes_form_no_second_cluster(tmp_path: Path) -> None:
     async def scenario(machines: Machines) -> None:
         await machines.start("n1", "n2", "n3")
-        await until(lambda: machines.formed() and machines.bound())
+        await await_until(lambda: machines.formed() and machines.bound(), "the bootstrap")
         await machines.wipe("n2", "n3")
         survivor = machines.nodes["n1"].groups[GROUP]
-        await until(lambda: survivor.status()["leader"] is None)
+        await await_until(lambda: survivor.status()["leader"] is None, "the leader's loss")
         await machines.start("n2")
         # The survivor's pre-votes, or its refusal of n2's, tell n2 what there is.
-        await until(lambda: machines.nodes["n2"].groups[GROUP].forming._told)
+        await await_until(
+            lambda: machines.nodes["n2"].groups[GROUP].forming._told, "news of the cluster"
+        )
         await machines.start("n3")
-        await until(lambda: machines.nodes["n3"].groups[GROUP].forming._told)
+        await await_until(
+            lambda: machines.nodes["n3"].groups[GROUP].forming._told, "news of the cluster"
+        )
         assert machines.ids()["n2"] == machines.ids()["n3"] == b""
         assert machines.ids()["n1"]
 

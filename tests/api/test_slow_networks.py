@@ -12,7 +12,8 @@ import pytest
 from raftdjango.node.transport import calls
 from raftdjango.node.transport.port import Forward
 from tests.api.callers import HEARTBEAT
-from tests.api.nodes import Node, make_node, until
+from tests.api.nodes import Node, make_node
+from tests.waiting import await_until
 
 
 async def throttled(node: Node, bytes_per_s: int) -> asyncio.Server:
@@ -47,10 +48,10 @@ def test_a_large_entry_crosses_a_slow_link() -> None:
         await n1.join(urls)
         await n2.join(urls)
         try:
-            await until(lambda: n1.transport._links["n2"].entries.own)
+            await await_until(lambda: n1.transport._links["n2"].entries.outgoing, "the streams")
             proposal = Forward(b"id", bytes(4_000_000))
             n1.transport.send("n2", proposal)
-            await until(lambda: n2.group.items, 30)
+            await await_until(lambda: n2.group.items, "the items")
             assert n2.group.items == [proposal]
             assert not n1.group.cut_off
         finally:
@@ -89,7 +90,7 @@ def test_an_address_that_drops_packets_does_not_hide_the_others(
             try:
                 await n2.join(urls)
                 n1.transport.send("n2", HEARTBEAT)
-                await until(lambda: n2.group.items, calls.CONNECT_S)
+                await await_until(lambda: n2.group.items, "the items", calls.CONNECT_S)
             finally:
                 await n1.stop()
                 await n2.stop()

@@ -41,14 +41,12 @@ from raftdjango.entries.commands import (
     RaiseLevel,
     Reads,
     Restore,
-    Row,
     Stage,
     Statement,
     Table,
     Unstage,
     Update,
     ValidatedRead,
-    Value,
     Verdict,
     VerdictKind,
     WriteSet,
@@ -57,7 +55,8 @@ from raftdjango.entries.commands import (
 )
 from raftdjango.entries.errors import MalformedCommand
 from raftdjango.entries.locked_rows import LockedRow, Wanted
-from raftdjango.entries.rows import pack_row, row_digest, storage_row, unpack_row
+from raftdjango.entries.rows import pack_row, row_digest, unpack_row
+from raftdjango.sql.values import Row, Value
 
 __all__ = [
     "LEVEL",
@@ -110,6 +109,5 @@ __all__ = [
     "member_name",
     "pack_row",
     "row_digest",
-    "storage_row",
     "unpack_row",
 ]

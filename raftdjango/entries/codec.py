@@ -41,7 +41,8 @@ from raftdjango.entries.commands import (
     WriteSet,
 )
 from raftdjango.entries.errors import MalformedCommand
-from raftdjango.entries.rows import INTEGER_MAX, pack_row, pack_rows, unpack_row, unpack_rows
+from raftdjango.entries.rows import pack_row, pack_rows, unpack_row, unpack_rows
+from raftdjango.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor

@@ -9,6 +9,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from raftdjango.entries.immutable import immutable
+from raftdjango.sql.values import Row, Value
 
 LEVEL = 7
 """The highest that this release knows; docs/internals/formats.md has what came with which."""
@@ -29,9 +30,6 @@ STAGED_BYTES_MAX = 512 * 1024 * 1024
 EXACT_LEVEL = 7
 """From it on the applier follows SQLite in the case of names, and in triggers that ignore or replace rows."""
 """Of a piece: SQLite must be able to store each of its rows."""
-
-Value = None | int | float | str | bytes
-Row = tuple[Value, ...]
 
 
 @immutable

@@ -21,7 +21,7 @@ from raftdjango.entries.rows import pack_row, unpack_row, unpack_rows
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
-    from raftdjango.entries.commands import Row
+    from raftdjango.sql.values import Row
 
 _WRITES = frozenset(
     {

@@ -27,18 +27,18 @@ from raftdjango.entries.commands import (
 from raftdjango.entries.errors import MalformedCommand
 from raftdjango.entries.rows import (
     DIGEST_BYTES,
-    INTEGER_MAX,
     PARAMETERS_MAX,
     pack_row,
     pack_rows,
     unpack_row,
     unpack_rows,
 )
+from raftdjango.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from raftdjango.entries.commands import Row, Value
+    from raftdjango.sql.values import Row, Value
 
 # By names of our own, since to ask the generated class costs nearly as much as to encode a row.
 INSERT = pb.Operation.INSERT

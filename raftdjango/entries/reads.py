@@ -8,12 +8,12 @@ from raftdjango.entries.errors import MalformedCommand
 from raftdjango.entries.rows import (
     COLUMNS_MAX,
     DIGEST_BYTES,
-    INTEGER_MAX,
     PARAMETERS_MAX,
     pack_row,
     unpack_row,
 )
 from raftdjango.sql.determinism import is_repeatable
+from raftdjango.sql.values import INTEGER_MAX
 
 
 def encode(reads: Reads, message: pb.Reads) -> None:

@@ -15,20 +15,19 @@ from typing import TYPE_CHECKING, Any
 import msgpack  # type: ignore[import-untyped]
 
 from raftdjango.entries.errors import MalformedCommand
+from raftdjango.sql.values import INTEGER_MAX, STORAGE_TYPES, storage_row
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
-    from raftdjango.entries.commands import Row, Value
+    from raftdjango.sql.values import Row, Value
 
 COLUMNS_MAX = 32_767
 """SQLite's own upper limit of columns in a table."""
 PARAMETERS_MAX = 250_000
 """As many as any SQLite in use takes."""
 DIGEST_BYTES = 16
-INTEGER_MAX = 2**63 - 1
 
-_STORAGE = frozenset({type(None), int, float, str, bytes})
 _UNPACK_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
 _UINT64 = re.compile(rb"\xcf[\x80-\xff]")
 """How MessagePack begins integers beyond SQLite's; without these bytes there is none to look for."""
@@ -38,31 +37,9 @@ _ROWS_AT_ONCE = 64
 """Their values are checked together.  No other thread runs meanwhile."""
 
 
-def _storage(value: Any) -> Value:
-    """What SQLite would store for a value whose type is a near miss (a bool, a str subclass)."""
-    if isinstance(value, int):
-        return int(value)
-    if isinstance(value, float):
-        return float(value)
-    if isinstance(value, str):
-        return str.__str__(value)
-    if isinstance(value, (bytes, bytearray, memoryview)):
-        return bytes(value)
-    if value is None:
-        return None
-    raise TypeError(f"{type(value).__name__} is no SQLite storage class; adapt the value first.")
-
-
-def storage_row(row: Sequence[Any]) -> Row:
-    """The row with every value as exactly one of the storage classes."""
-    if _STORAGE.issuperset(map(type, row)):
-        return tuple(row)
-    return tuple(map(_storage, row))
-
-
 def pack_row(row: Sequence[Value]) -> bytes:
     """A row as a MessagePack array."""
-    if not _STORAGE.issuperset(map(type, row)):
+    if not STORAGE_TYPES.issuperset(map(type, row)):
         row = storage_row(row)
     packed: bytes = msgpack.Packer(buf_size=_BUFFER_BYTES).pack(row)
     if _UINT64.search(packed) and _too_large(row):
@@ -72,7 +49,7 @@ def pack_row(row: Sequence[Value]) -> bytes:
 
 def pack_rows(rows: Sequence[Sequence[Value]]) -> bytes:
     """Rows as `pack_row` packs them, one after the other."""
-    if not _STORAGE.issuperset(map(type, chain.from_iterable(rows))):
+    if not STORAGE_TYPES.issuperset(map(type, chain.from_iterable(rows))):
         rows = list(map(storage_row, rows))
     packed = list(map(msgpack.Packer().pack, rows))
     if any(map(_too_large, compress(rows, map(_UINT64.search, packed)))):
@@ -139,7 +116,7 @@ def _too_large(row: Sequence[Any]) -> bool:
 
 
 def _check(values: Sequence[Any], packed: bytes) -> None:
-    if not _STORAGE.issuperset(map(type, values)):
+    if not STORAGE_TYPES.issuperset(map(type, values)):
         raise MalformedCommand("A row holds a value that is no SQLite storage class.")
     if _UINT64.search(packed) and _too_large(values):
         raise MalformedCommand("An integer in a row does not fit into 64 bits.")
@@ -148,3 +125,11 @@ def _check(values: Sequence[Any], packed: bytes) -> None:
 def row_digest(row: Sequence[Value]) -> bytes:
     """Names a whole row's content in 16 bytes: equal digests, equal storage values."""
     return blake2b(pack_row(row), digest_size=DIGEST_BYTES).digest()
+
+
+def rows_digest(rows: Iterable[Row]) -> bytes:
+    """Return a 16-byte digest of a query's result that does not depend on the order of its rows."""
+    digest = blake2b(digest_size=DIGEST_BYTES)
+    for row in sorted(map(pack_row, rows)):
+        digest.update(row)
+    return digest.digest()

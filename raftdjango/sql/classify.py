@@ -1,42 +1,50 @@
-"""What kind of statement a string of SQL is, from its first words.
+"""Tells from the first words of a statement what kind of statement it is.
 
-A mistake here costs clarity, never safety: what writes under a wrong name meets the guard.
+A wrong answer can cause a confusing error but never an unreplicated write, because the connection's
+authorizer (the guard) refuses any write that is not being captured.
 """
 
 from __future__ import annotations
 
-import re
 from enum import Enum
 from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from raftdjango.sql.tokenizer import NO_TOKEN, tokenize
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftdjango.sql.tokenizer import Token
 
 
 class Kind(Enum):
-    """How a statement has to be executed."""
+    """The kind of a statement, which decides how the backend executes it."""
 
     READ = "read"
     WRITE = "write"
-    """Rows: captured by the journal."""
+    """A change of rows, which the capture triggers record."""
     SEQUENCE = "sequence"
-    """Rows of `sqlite_sequence`, which cannot carry triggers: travels as a statement."""
+    """A change of `sqlite_sequence`. That table cannot have triggers, so the SQL is replicated."""
     SCHEMA = "schema"
-    """DDL: travels as a statement."""
+    """DDL, REINDEX or ANALYZE, which is replicated as SQL."""
     PRAGMA = "pragma"
     SAVEPOINT = "savepoint"
     RELEASE = "release"
     ROLLBACK_TO = "rollback to"
     TRANSACTION = "transaction"
-    """BEGIN, COMMIT, END, ROLLBACK."""
+    """BEGIN, COMMIT, END or ROLLBACK."""
     REFUSED = "refused"
-    """ATTACH, DETACH, VACUUM."""
+    """ATTACH, DETACH or VACUUM."""
 
-    # That of `Enum` is written in Python, and each statement needs it often.
+    # `Enum.__hash__` is written in Python, and every statement looks up its kind several times.
     __hash__ = object.__hash__
 
 
 SAVEPOINTS = frozenset({Kind.SAVEPOINT, Kind.RELEASE, Kind.ROLLBACK_TO})
 WRITES = frozenset({Kind.WRITE, Kind.SEQUENCE, Kind.SCHEMA})
 
-_FIRST_WORDS = {
+_KINDS_BY_VERB = {
     "SELECT": Kind.READ,
     "VALUES": Kind.READ,
     "EXPLAIN": Kind.READ,
@@ -55,82 +63,74 @@ _FIRST_WORDS = {
     "BEGIN": Kind.TRANSACTION,
     "COMMIT": Kind.TRANSACTION,
     "END": Kind.TRANSACTION,
+    "ROLLBACK": Kind.TRANSACTION,
     "ATTACH": Kind.REFUSED,
     "DETACH": Kind.REFUSED,
     "VACUUM": Kind.REFUSED,
 }
-_IGNORED = r"(?:\s+|;|\(|--[^\n]*(?:\n|$)|/\*.*?(?:\*/|$))*"
-_FIRST_WORD = re.compile(rf"{_IGNORED}([A-Za-z]+)", re.DOTALL)
-_TOKEN = re.compile(
-    r"""--[^\n]*|/\*.*?\*/|'(?:[^']|'')*'|"(?:[^"]|"")*"|`[^`]*`|\[[^\]]*\]|[A-Za-z_]\w*|[()]""",
-    re.DOTALL,
-)
-_ROLLBACK_TO = re.compile(
-    r"ROLLBACK(?:\s+TRANSACTION)?\s+TO(?:\s+SAVEPOINT)?\s+(.+?)\s*;?\s*$", re.IGNORECASE | re.DOTALL
-)
-_SAVEPOINT_NAME = re.compile(
-    r"(?:SAVEPOINT|RELEASE(?:\s+SAVEPOINT)?)\s+(.+?)\s*;?\s*$", re.IGNORECASE | re.DOTALL
-)
-_BEGIN = re.compile(
-    rf"{_IGNORED}BEGIN\b\s*(DEFERRED|IMMEDIATE|EXCLUSIVE|)", re.IGNORECASE | re.DOTALL
-)
-_SEQUENCE_TARGET = re.compile(
-    r"\s*(?:UPDATE(?:\s+OR\s+\w+)?|DELETE\s+FROM|INSERT(?:\s+OR\s+\w+)?\s+INTO|REPLACE\s+INTO)"
-    r"\s+(?:[\"`\[]?main[\"`\]]?\s*\.\s*)?[\"`\[']?sqlite_sequence\b",
-    re.IGNORECASE,
-)
+_VERBS_AFTER_WITH = frozenset({"SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"})
+_BEGIN_MODES = frozenset({"DEFERRED", "IMMEDIATE", "EXCLUSIVE"})
 
 
 @lru_cache(maxsize=2048)
 def classify(sql: str) -> Kind:
-    """The kind of `sql`; an unknown word counts as a read, which cannot do harm."""
-    match = _FIRST_WORD.match(sql)
-    if match is None:
-        return Kind.READ
-    word = match[1].upper()
-    if word == "WITH":
-        word = _after_common_tables(sql, match.end())
-    if word == "ROLLBACK":
-        return Kind.ROLLBACK_TO if _ROLLBACK_TO.search(sql) else Kind.TRANSACTION
-    kind = _FIRST_WORDS.get(word, Kind.READ)
-    if kind is Kind.WRITE and _SEQUENCE_TARGET.match(sql, match.start(1)):
+    """Return the kind of `sql`. An unknown verb counts as a read, which cannot do harm."""
+    tokens = tokenize(sql)
+    verb = _verb(tokens)
+    if verb == "WITH":
+        return _KINDS_BY_VERB[_verb_after_with(tokens)]
+    if verb == "ROLLBACK" and any(token.symbol == "TO" for token in tokens):
+        return Kind.ROLLBACK_TO
+    kind = _KINDS_BY_VERB.get(verb, Kind.READ)
+    if kind is Kind.WRITE and _writes_sqlite_sequence(tokens):
         return Kind.SEQUENCE
     return kind
 
 
+@lru_cache(maxsize=16)
 def begun_mode(sql: str) -> str | None:
-    """The mode that a BEGIN names, empty if it names none; None for any other statement."""
-    match = _BEGIN.match(sql)
-    return None if match is None else match[1].upper()
+    """Return the mode that a BEGIN names, "" if it names none, or None for another statement."""
+    tokens = tokenize(sql)
+    if _verb(tokens) != "BEGIN":
+        return None
+    mode = next(tokens, NO_TOKEN).symbol
+    return mode if mode in _BEGIN_MODES else ""
 
 
+@lru_cache(maxsize=16)
 def savepoint_name(sql: str) -> str:
-    """The savepoint that a SAVEPOINT, RELEASE or ROLLBACK TO names, as SQLite compares names."""
-    match = _ROLLBACK_TO.search(sql) or _SAVEPOINT_NAME.search(sql)
-    if match is None:
-        return ""
-    name = match[1]
-    if name[0] in "\"'`[":
-        name = name[1:-1]
-    return name.lower()
+    """Return the savepoint that a SAVEPOINT, RELEASE or ROLLBACK TO names, in lower case."""
+    tokens = [token for token in tokenize(sql) if token.symbol != ";"]
+    return tokens[-1].unquoted.lower() if len(tokens) > 1 else ""
 
 
-def _after_common_tables(sql: str, position: int) -> str:
-    """The verb that a WITH clause leads up to."""
+def _verb(tokens: Iterator[Token]) -> str:
+    """Consume the tokens up to the statement's first word, and return that word."""
+    for token in tokens:
+        if token.symbol not in {";", "("}:
+            return token.symbol
+    return ""
+
+
+def _verb_after_with(tokens: Iterator[Token]) -> str:
+    """Skip the common table expressions of a WITH clause, and return the verb that follows."""
     depth = 0
-    for token in _TOKEN.finditer(sql, position):
-        text = token[0]
-        if text == "(":
-            depth += 1
-        elif text == ")":
-            depth -= 1
-        elif depth == 0 and text.upper() in {
-            "SELECT",
-            "VALUES",
-            "INSERT",
-            "REPLACE",
-            "UPDATE",
-            "DELETE",
-        }:
-            return text.upper()
+    for token in tokens:
+        depth += (token.symbol == "(") - (token.symbol == ")")
+        if depth == 0 and token.symbol in _VERBS_AFTER_WITH:
+            return token.symbol
     return "SELECT"
+
+
+def _writes_sqlite_sequence(tokens: Iterator[Token]) -> bool:
+    """Return whether the tokens after a write's verb name `sqlite_sequence` as its table."""
+    token = next(tokens, NO_TOKEN)
+    if token.symbol == "OR":
+        next(tokens, NO_TOKEN)  # This is the conflict resolution, such as IGNORE.
+        token = next(tokens, NO_TOKEN)
+    if token.symbol in {"INTO", "FROM"}:
+        token = next(tokens, NO_TOKEN)
+    name = token.unquoted.lower()
+    if name == "main" and next(tokens, NO_TOKEN).symbol == ".":
+        name = next(tokens, NO_TOKEN).unquoted.lower()
+    return name == "sqlite_sequence"

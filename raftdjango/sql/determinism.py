@@ -1,51 +1,43 @@
-"""Finds SQL that gives the same result on every node if its table has the same rows.
+"""Recognises SQL that gives the same result on every node whose table has the same rows.
 
-The applier of every node evaluates the condition of a large update or delete, and the queries in entries of
-earlier releases.  So a result must not depend on the plan, build or version of SQLite: on which of two equal
-values DISTINCT keeps, on the order in which floats are added, on functions of the user, on where an error ends
-the query.  Nor may the applier be held up: a query reads one table, once at most, since a join or subquery can
-take far longer on other rows.  Only SQL on a short list passes.
+Every node's applier evaluates the condition of a large UPDATE or DELETE, and the queries in legacy
+entries. Their results must therefore not depend on SQLite's query plan, build or version: on which
+of two equal values DISTINCT keeps, on the order in which floats are added, on the project's own
+functions, or on the row at which an error ends the query. Nor may they hold up the applier, so they
+read one table at most once: a join or subquery can take far longer on other rows. Only SQL that is
+built from a short allowlist passes.
 
-The list is part of the log's format.  A node that does not know a query of a log entry stops, so a
-release that lets more through, or less, needs a new format version.
+What `is_repeatable()` accepts is part of the log's format. A node stops at an entry with a query
+that it does not accept, so a release that accepts more or less needs a new format version.
 """
 
 from __future__ import annotations
 
-import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache
-from hashlib import blake2b
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.rows import DIGEST_BYTES, pack_row
+from raftdjango.sql.tokenizer import NO_TOKEN, Token, TokenKind, tokenize
+from raftdjango.sql.values import converts_exactly
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterator
 
-    from raftdjango.entries.commands import Row
+    from raftdjango.sql.values import Row
 
 SQL_LENGTH_MAX = 64 * 1024
-
-_TOKEN = re.compile(
-    r"""\s*(?:
-      (?P<text>'(?:[^']|'')*')
-    | "(?P<name>(?:[^"]|"")+)"
-    | (?P<number>\d{1,18}(?![\w.$]))
-    | (?P<word>[A-Za-z_][\w$]*)
-    | (?P<mark><=|>=|<>|!=|==|=|<(?!<)|>(?!>)|[,()+]|-(?![->])|[.*](?!\d)|\?(?!\d))
-    )\s*""",
-    re.VERBOSE | re.ASCII,
-)
-_NUMBER = re.compile(r"\s*[+-]?(?:\d++\.?\d*+|\.\d+)(?:e[+-]?\d+)?\s*", re.IGNORECASE | re.ASCII)
-"""Possessive: users' texts may begin with many digits, and backtracking would take quadratic time."""
-_INTEGER = re.compile(r"\s*[+-]?\d{1,18}\s*", re.ASCII)
+_DIGITS_MAX = 18
+_WHITE_SPACE = " \t\n\v\f\r"
 
 
 def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
+ARITHMETIC = _words("+ - *")
+_COMPARISONS = _words("< <= > >= = == <> !=")
+_ALLOWED_OPERATORS = ARITHMETIC | _COMPARISONS | _words(", . ( )")
 _ALLOWED_WORDS = _words(
     """AND AS ASC BETWEEN BY CASE DESC ELSE END FIRST FROM IN IS ISNULL LAST LIMIT NOT NOTNULL NULL
     NULLS OR ORDER SELECT THEN WHEN WHERE"""
@@ -61,7 +53,7 @@ _REFUSED_WORDS = _words(
     ROLLBACK ROW ROWS SAVEPOINT SET TABLE TEMP TEMPORARY TIES TO TRANSACTION TRIGGER UNBOUNDED UNION
     UNIQUE UPDATE USING VACUUM VALUES VIEW VIRTUAL WINDOW WITH WITHIN WITHOUT"""
 )
-"""All other words that mean something to SQLite; as a name, each of them can be quoted."""
+"""All of SQLite's other keywords. A column with such a name passes if it is quoted."""
 _REFUSED_NAMES = frozenset(
     {
         "rowid",
@@ -77,291 +69,301 @@ _REFUSED_NAMES = frozenset(
 )
 _REFUSED_PREFIXES = ("raftdjango_", "sqlite_", "pragma_")
 _FUNCTIONS = frozenset({"COALESCE", "IFNULL", "NULLIF"})
+_WORDS_IN_EXPRESSIONS = (_ALLOWED_WORDS | _FUNCTIONS) - _words("AS FROM LIMIT ORDER WHERE")
 _BEFORE_PARENTHESIS = _FUNCTIONS | _words(
     "AND BETWEEN BY CASE ELSE IN IS NOT OR SELECT THEN WHEN WHERE"
 )
 _AFTER_TABLE = ("WHERE", "ORDER", "LIMIT")
 
 
-@dataclass(frozen=True, slots=True)
-class _Token:
-    kind: str
-    text: str
-    """Words in capitals."""
-    start: int = field(default=0, compare=False)
-    end: int = field(default=0, compare=False)
+def are_repeatable_parameters(parameters: Row) -> bool:
+    """Return whether all versions of SQLite convert these parameters in the same way."""
+    return all(
+        type(value) is not float and (type(value) is not str or converts_exactly(value))
+        for value in parameters
+    )
 
 
-_END = _Token("end", "")
+def is_literal(sql: str) -> bool:
+    """Return whether the expression is a single literal, which may be in parentheses."""
+    tokens = list(tokenize(sql))
+    while len(tokens) > 2 and (tokens[0].symbol, tokens[-1].symbol) == ("(", ")"):
+        tokens = tokens[1:-1]
+    if len(tokens) == 2:
+        return tokens[0].symbol in {"+", "-"} and tokens[1].kind is TokenKind.NUMBER
+    return len(tokens) == 1 and (
+        tokens[0].kind in {TokenKind.NUMBER, TokenKind.STRING, TokenKind.BLOB}
+        or tokens[0].symbol in {"NULL", "TRUE", "FALSE"}
+    )
 
 
-def is_number(text: str) -> bool:
-    """Whether a numeric column makes a number of the text."""
-    return _NUMBER.fullmatch(text) is not None
-
-
-def is_exact(text: str) -> bool:
-    """Whether SQLite, should it make a number of the text, makes an integer: versions of it do not
-    agree on the last bit of others.
-    """
-    return not is_number(text) or _INTEGER.fullmatch(text) is not None
-
-
-def may_be_parameters(parameters: Row) -> bool:
-    """Whether a repeatable query stays one with these parameters."""
-    return all(type(p) is not float and (type(p) is not str or is_exact(p)) for p in parameters)
+# Queries in legacy entries -----------------------------------------------------------------------
 
 
 @lru_cache(maxsize=4096)
 def is_repeatable(sql: str) -> bool:
-    """Whether every node may execute the query again."""
-    tokens = _tokens(sql) if len(sql) <= SQL_LENGTH_MAX else None
-    if not tokens or not _is_word(tokens[0], "SELECT"):
+    """Return whether every node may execute the query again."""
+    tokens = _allowed_tokens(sql)
+    if not tokens or tokens[0].symbol != "SELECT":
         return False
-    return _Reader(tokens).accepts(_after_count(tokens))
+    return _Grammar(tokens, allows_arithmetic=False).accepts(_after_count(tokens))
 
 
-@dataclass(frozen=True, slots=True)
-class Term:
-    """An expression that gives the same on every node for the same row."""
+@lru_cache(maxsize=1024)
+def storage_sql(sql: str, columns: int) -> str:
+    """Wrap a query so that it returns storage values even if the connection has converters.
 
-    names: frozenset[str]
-    """Quoted in the text: of columns, and of their table."""
-    parameters: int
-    is_value: bool
-    """It is nothing but a parameter."""
-    relates: bool
-    """It calculates, or compares columns with each other: texts may become numbers, or numbers texts."""
-    calculates: bool
-    """What it comes to is always a number, or NULL."""
-    start: int
-    end: int
-    """Where it is in the text."""
-
-
-@lru_cache(maxsize=4096)
-def repeatable_change(
-    sql: str,
-) -> tuple[tuple[tuple[str, Term], ...], Term | None] | None:
-    """The assignments and the condition of `SET "a" = ?, "b" = ("b" + ?) WHERE "c" > ?`, or of a part of it.
-
-    None: which rows it changes, or to what, may depend on more than the rows of its table.  So it does where the
-    order matters in which it meets them, which is up to the caller: as for unique columns.
+    The columns of a UNION have the declared types of its first part, which here has none.
     """
-    is_update = sql.startswith("SET ")
-    tokens = _tokens(sql, 4 * is_update) if len(sql) <= SQL_LENGTH_MAX else None
-    if tokens is None:
-        return None
-    place = next((n for n, token in enumerate(tokens) if _is_word(token, "WHERE")), len(tokens))
-    condition = _term(tokens[place + 1 :]) if place < len(tokens) else None
-    if place < len(tokens) and condition is None:
-        return None
-    assignments = []
-    for item in _split(tokens[:place]) if is_update else ():
-        term = _term(item[2:])
-        if term is None or item[0].kind != "name" or not _is_mark(item[1], "="):
-            return None
-        assignments.append((item[0].text, term))
-    return tuple(assignments), condition
+    nothing = ", ".join(["NULL"] * columns)
+    return f"SELECT {nothing} WHERE 0 UNION ALL SELECT * FROM ({sql})"
 
 
-def _term(tokens: list[_Token]) -> Term | None:
-    """What has to be known of an expression over the columns of one row; None: it is not repeatable."""
-    named = [_Token("word", "SELECT"), *tokens, _Token("word", "FROM"), _Token("name", "")]
-    reader = _Reader(named, computes=True)
-    known = _ALLOWED_WORDS | _FUNCTIONS
-    if any(token.kind == "word" and token.text not in known for token in tokens):
-        return None
-    if not tokens or not reader.accepts(1) or any(map(_orders, tokens)):
-        return None
-    calculates = any(_is_mark(token, "+", "-", "*") for token in tokens)
-    if calculates and (
-        tokens[0].kind == "word" or any(_is_word(token, "CASE") for token in tokens)
-    ):
-        return None  # Only some of what it may come to is calculated.
-    return Term(
-        frozenset(token.text for token in tokens if token.kind == "name"),
-        sum(_is_mark(token, "?") for token in tokens),
-        len(tokens) == 1 and _is_mark(tokens[0], "?"),
-        any(map(_relates, tokens, [*tokens[1:], _END])),
-        calculates,
-        tokens[0].start,
-        tokens[-1].end,
-    )
+def _after_count(tokens: list[Token]) -> int:
+    """Return the position of FROM in `SELECT COUNT(...) [AS name] FROM`, or 1 for other queries.
 
-
-def _relates(token: _Token, following: _Token) -> bool:
-    if token.kind != "mark" or token.text in {"?", ",", ".", "(", ")"}:
-        return False
-    return token.text in {"+", "-", "*"} or following.kind == "name" or _is_mark(following, "(")
-
-
-def _orders(token: _Token) -> bool:
-    return _is_word(token, "ORDER", "LIMIT", "WHERE", "FROM", "AS")
-
-
-def _tokens(sql: str, position: int = 0) -> list[_Token] | None:
-    """None where something in the text is not on the list."""
-    tokens = []
-    while position < len(sql):
-        match = _TOKEN.match(sql, position)
-        if match is None:
-            return None
-        position = match.end()
-        kind = str(match.lastgroup)
-        text = match[kind].upper() if kind == "word" else match[kind]
-        if kind == "word" and text in _REFUSED_WORDS:
-            return None
-        if kind in {"word", "name"} and _is_refused_name(text.lower()):
-            return None
-        if kind == "text" and not is_exact(text[1:-1]):
-            return None
-        tokens.append(_Token(kind, text, match.start(), match.end()))
-    return tokens
-
-
-def _is_refused_name(name: str) -> bool:
-    # A quoted name that is none is a text to SQLite.
-    return name in _REFUSED_NAMES or name.startswith(_REFUSED_PREFIXES) or not is_exact(name)
-
-
-def _is_word(token: _Token, *texts: str) -> bool:
-    return token.kind == "word" and token.text in texts
-
-
-def _is_mark(token: _Token, *texts: str) -> bool:
-    return token.kind == "mark" and token.text in texts
-
-
-def _after_count(tokens: list[_Token]) -> int:
-    """Behind `SELECT COUNT(...)` with nothing else selected; 1 for other queries.
-
-    Beside an aggregate, a column would be that of any row.
+    COUNT must be alone, because a column beside an aggregate would come from an arbitrary row.
     """
-    if len(tokens) < 5 or not _is_word(tokens[1], "COUNT") or not _is_mark(tokens[2], "("):
+    if len(tokens) < 5 or tokens[1].symbol != "COUNT" or tokens[2].symbol != "(":
         return 1
     end = 3
-    while end < len(tokens) and (
-        tokens[end].kind in {"name", "word"} or _is_mark(tokens[end], ".", "*")
-    ):
+    while end < len(tokens) and (tokens[end].is_identifier or tokens[end].symbol in {".", "*"}):
         end += 1
-    if end == len(tokens) or not _is_mark(tokens[end], ")"):
-        return 1
-    end += 1
-    rest = tokens[end : end + 3]
-    if rest and _is_word(rest[0], "FROM"):
-        return end
-    if len(rest) == 3 and _is_word(rest[0], "AS") and _is_word(rest[2], "FROM"):
-        return end + 2
+    match [token.symbol for token in tokens[end : end + 4]]:
+        case [")", "FROM", *_]:
+            return end + 1
+        case [")", "AS", _, "FROM"]:
+            return end + 3
     return 1
 
 
-def _split(tokens: list[_Token]) -> list[list[_Token]]:
-    """At the commas outside of parentheses."""
-    parts: list[list[_Token]] = [[]]
+# UPDATE and DELETE with a condition --------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class RowExpression:
+    """An expression over the columns of one row that has the same value on every node."""
+
+    start: int
+    end: int
+    """The offsets of the expression in the SQL text, including the white space after it."""
+    names: frozenset[str]
+    """The quoted names in the expression, with their quotes. They name columns or the table."""
+    is_parameter: bool
+    """Whether the expression is nothing but one parameter."""
+    may_convert: bool
+    """Whether it has arithmetic or compares columns, which may convert between text and number."""
+    has_arithmetic: bool
+    """Whether it has `+`, `-` or `*`."""
+
+
+@lru_cache(maxsize=4096)
+def repeatable_change(sql: str) -> tuple[tuple[str, RowExpression], ...] | None:
+    """Parse what follows the table's name in an UPDATE or DELETE.
+
+    For `SET "a" = ?, "b" = ("b" + ?) WHERE "c" > ?`, return each quoted column with its new value,
+    and then "" with the condition. The SET clause and the WHERE clause are both optional.
+
+    Return None if the effect may depend on more than the rows of the table. The caller must rule
+    out that it depends on the order in which rows are changed, as it does for unique columns.
+    """
+    is_update = sql.startswith("SET ")
+    tokens = _allowed_tokens(sql, len("SET ") if is_update else 0)
+    if tokens is None:
+        return None
+    where = next((at for at, token in enumerate(tokens) if token.symbol == "WHERE"), len(tokens))
+    clauses = []
+    for assignment in _split_at_commas(tokens[:where]) if is_update else ():
+        if len(assignment) < 2:
+            return None
+        column, operator, *value = assignment
+        if column.kind is not TokenKind.QUOTED_NAME or operator.symbol != "=":
+            return None
+        clauses.append((column.text, value))
+    if where < len(tokens):
+        clauses.append(("", tokens[where + 1 :]))
+    if not all(_is_repeatable_expression(value) for _, value in clauses):
+        return None
+    return tuple((column, _describe(sql, value)) for column, value in clauses)
+
+
+def _split_at_commas(tokens: list[Token]) -> list[list[Token]]:
+    """Split the tokens at the commas that are outside parentheses."""
+    parts: list[list[Token]] = [[]]
     depth = 0
     for token in tokens:
-        depth += _is_mark(token, "(") - _is_mark(token, ")")
-        if depth == 0 and _is_mark(token, ","):
+        depth += (token.symbol == "(") - (token.symbol == ")")
+        if depth == 0 and token.symbol == ",":
             parts.append([])
         else:
             parts[-1].append(token)
     return parts
 
 
-class _Reader:
-    """Goes through the tokens of a query and says whether each may stand where it stands.
+def _is_repeatable_expression(tokens: list[Token]) -> bool:
+    words = {token.symbol for token in tokens if token.kind is TokenKind.WORD}
+    if not tokens or not words <= _WORDS_IN_EXPRESSIONS:
+        return False
+    if _has_arithmetic(tokens) and (tokens[0].kind is TokenKind.WORD or "CASE" in words):
+        return False  # Only some of the possible results would be calculated numbers.
+    query = [*tokenize("SELECT"), *tokens, *tokenize('FROM "t"')]
+    return _Grammar(query, allows_arithmetic=True).accepts(1)
 
-    A query that is repeated must not calculate: the list is older than that (`computes`).
+
+def _describe(sql: str, tokens: list[Token]) -> RowExpression:
+    compares_columns = any(
+        token.symbol in _COMPARISONS
+        and (following.kind is TokenKind.QUOTED_NAME or following.symbol == "(")
+        for token, following in pairwise(tokens)
+    )
+    return RowExpression(
+        start=tokens[0].start,
+        end=len(sql) - len(sql[tokens[-1].end :].lstrip(_WHITE_SPACE)),
+        names=frozenset(token.text for token in tokens if token.kind is TokenKind.QUOTED_NAME),
+        is_parameter=len(tokens) == 1 and tokens[0].kind is TokenKind.PARAMETER,
+        may_convert=compares_columns or _has_arithmetic(tokens),
+        has_arithmetic=_has_arithmetic(tokens),
+    )
+
+
+def _has_arithmetic(tokens: list[Token]) -> bool:
+    return any(token.symbol in ARITHMETIC for token in tokens)
+
+
+# The allowlist -----------------------------------------------------------------------------------
+
+
+def _allowed_tokens(sql: str, start: int = 0) -> list[Token] | None:
+    """Return the tokens of `sql`, or None if it has a comment or a token that is not allowed."""
+    if len(sql) > SQL_LENGTH_MAX:
+        return None
+    tokens, end = [], start
+    for token in _format_tokens(sql, start):
+        if sql[end : token.start].strip(_WHITE_SPACE):
+            return None
+        end = token.end
+        if not _is_allowed(token) or (token.symbol == "*" and sql[end : end + 1].isdigit()):
+            return None
+        tokens.append(token)
+    return None if sql[end:].strip(_WHITE_SPACE) else tokens
+
+
+def _format_tokens(sql: str, start: int) -> Iterator[Token]:
+    """Yield the tokens as the log's format defines them, which differs from SQLite in two ways.
+
+    A blob literal is the word X and a string, and a vertical tab is always white space.
+    """
+    tokens = tokenize(sql, start)
+    while token := next(tokens, None):
+        if token.text.startswith(("x'", "X'")):
+            yield Token(TokenKind.WORD, token.text[0], token.start, "X")
+            tokens = tokenize(sql, token.start + 1)
+        elif token.text != "\v":
+            yield token
+
+
+def _is_allowed(token: Token) -> bool:
+    kind, text, _, symbol = token
+    if kind is TokenKind.WORD:
+        return text.isascii() and symbol not in _REFUSED_WORDS and _is_allowed_name(text)
+    if kind is TokenKind.QUOTED_NAME:
+        # SQLite reads a name in double quotes as a string if no column has that name.
+        name = text[1:-1]
+        return text[0] == '"' and name != "" and _is_allowed_name(name) and converts_exactly(name)
+    if kind is TokenKind.STRING:
+        return converts_exactly(text[1:-1])
+    if kind is TokenKind.NUMBER:
+        return text.isdigit() and len(text) <= _DIGITS_MAX
+    return text == "?" or symbol in _ALLOWED_OPERATORS
+
+
+def _is_allowed_name(name: str) -> bool:
+    name = name.lower()
+    return name not in _REFUSED_NAMES and not name.startswith(_REFUSED_PREFIXES)
+
+
+class _Grammar:
+    """Checks that each token of a query stands in a position where it is allowed.
+
+    The queries in legacy entries must not have arithmetic, which joined the allowlist later.
     """
 
-    def __init__(self, tokens: list[_Token], *, computes: bool = False) -> None:
+    def __init__(self, tokens: list[Token], *, allows_arithmetic: bool) -> None:
         self._tokens = tokens
-        self._computes = computes
-        self._depth = 0
-        """Of parentheses that are open."""
+        self._allows_arithmetic = allows_arithmetic
+        self._open_parentheses = 0
         self._tables = 0
-        self._rules: dict[tuple[str, str], Callable[[int], bool]] = {
-            ("mark", "("): self._open,
-            ("mark", ")"): self._close,
-            ("mark", "*"): self._star,
-            ("mark", "+"): lambda place: computes,
-            ("mark", "-"): lambda place: computes,
-            ("mark", "."): self._dot,
-            ("word", "SELECT"): lambda place: False,
-            ("word", "FROM"): self._from,
-            ("word", "IN"): lambda place: _is_mark(self._at(place + 1), "("),
-            ("word", "LIMIT"): self._limit,
+        self._rules: dict[str, Callable[[int], bool]] = {
+            "(": self._open,
+            ")": self._close,
+            "*": self._star,
+            "+": lambda position: allows_arithmetic,
+            "-": lambda position: allows_arithmetic,
+            ".": self._dot,
+            "SELECT": lambda position: False,
+            "FROM": self._from,
+            "IN": lambda position: self._at(position + 1).symbol == "(",
+            "LIMIT": self._limit,
         }
 
     def accepts(self, start: int) -> bool:
-        """Whether all is well from `start` on."""
-        for place in range(start, len(self._tokens)):
-            token = self._tokens[place]
-            rule = self._rules.get((token.kind, token.text))
-            if rule is not None and not rule(place):
+        """Return whether the tokens from position `start` on are allowed and read one table."""
+        for position in range(start, len(self._tokens)):
+            rule = self._rules.get(self._tokens[position].symbol)
+            if rule is not None and not rule(position):
                 return False
-        return not self._depth and self._tables == 1
+        return not self._open_parentheses and self._tables == 1
 
-    def _at(self, place: int) -> _Token:
-        return self._tokens[place] if place < len(self._tokens) else _END
+    def _at(self, position: int) -> Token:
+        return self._tokens[position] if position < len(self._tokens) else NO_TOKEN
 
-    def _open(self, place: int) -> bool:
-        self._depth += 1
-        before = self._at(place - 1)
-        if before.kind == "mark":
-            return before.text not in {")", "?", "."} and (self._computes or before.text != "*")
-        return _is_word(before, *_BEFORE_PARENTHESIS)
+    def _open(self, position: int) -> bool:
+        """Refuse a call of any function that is not on the allowlist."""
+        self._open_parentheses += 1
+        before = self._at(position - 1)
+        if before.symbol == "*":
+            return self._allows_arithmetic
+        if before.kind is TokenKind.OPERATOR:
+            return before.symbol not in {")", "."}
+        return before.symbol in _BEFORE_PARENTHESIS
 
-    def _close(self, place: int) -> bool:
-        self._depth -= 1
-        return self._depth >= 0
+    def _close(self, position: int) -> bool:
+        self._open_parentheses -= 1
+        return self._open_parentheses >= 0
 
-    def _from(self, place: int) -> bool:
-        """One table and nothing else, perhaps under another name."""
+    def _from(self, position: int) -> bool:
+        """Accept exactly one table, which may have an alias."""
         self._tables += 1
-        if self._depth or self._at(place + 1).kind not in {"name", "word"}:
+        if self._open_parentheses or not self._at(position + 1).is_identifier:
             return False
-        place += 2
-        if _is_mark(self._at(place), "."):
-            place += 2
-        if _is_word(self._at(place), "AS"):
-            place += 1
-        following = self._at(place)
-        if following.kind in {"name", "word"} and not _is_word(following, *_AFTER_TABLE):
-            following = self._at(place + 1)
-        return following is _END or _is_word(following, *_AFTER_TABLE)
+        position += 2
+        if self._at(position).symbol == ".":
+            position += 2
+        if self._at(position).symbol == "AS":
+            position += 1
+        following = self._at(position)
+        if following.is_identifier and following.symbol not in _AFTER_TABLE:
+            following = self._at(position + 1)
+        return following is NO_TOKEN or following.symbol in _AFTER_TABLE
 
-    def _star(self, place: int) -> bool:
-        """As columns; only changes multiply."""
-        if self._computes:
-            return True
-        before, following = self._at(place - 1), self._at(place + 1)
-        columns = _is_word(before, "SELECT") or _is_mark(before, ",", ".")
-        return columns and (_is_word(following, "FROM") or _is_mark(following, ","))
+    def _star(self, position: int) -> bool:
+        """Accept `*` for all columns, and as a multiplication if arithmetic is allowed."""
+        before, following = self._at(position - 1).symbol, self._at(position + 1).symbol
+        is_all_columns = before in {"SELECT", ",", "."} and following in {"FROM", ","}
+        return is_all_columns or self._allows_arithmetic
 
-    def _dot(self, place: int) -> bool:
-        following = self._at(place + 1)
-        return following.kind in {"name", "word"} or _is_mark(following, "*")
+    def _dot(self, position: int) -> bool:
+        following = self._at(position + 1)
+        return following.is_identifier or following.symbol == "*"
 
-    def _limit(self, place: int) -> bool:
-        is_last = self._at(place + 2) is _END
-        return self._at(place + 1).kind == "number" and not self._depth and is_last
-
-
-@lru_cache(maxsize=1024)
-def storage_sql(sql: str, columns: int) -> str:
-    """The query's rows as storage classes, whatever a connection's converters would make of them.
-
-    Columns of a UNION have the declared types of its first part, which here has none.
-    """
-    nothing = ", ".join(["NULL"] * columns)
-    return f"SELECT {nothing} WHERE 0 UNION ALL SELECT * FROM ({sql})"
+    def _limit(self, position: int) -> bool:
+        """Accept a LIMIT only if it is a number that ends the query."""
+        is_last = self._at(position + 2) is NO_TOKEN and not self._open_parentheses
+        return is_last and self._at(position + 1).kind is TokenKind.NUMBER
 
 
-def rows_digest(rows: Iterable[Row]) -> bytes:
-    """Names a result in 16 bytes: equal digests, the same rows in whatever order."""
-    digest = blake2b(digest_size=DIGEST_BYTES)
-    for row in sorted(map(pack_row, rows)):
-        digest.update(row)
-    return digest.digest()
+def rows_digest(rows: list[Row]) -> bytes:
+    """Call `entries.rows.rows_digest`."""
+    from raftdjango.entries.rows import rows_digest
+
+    return rows_digest(rows)

@@ -10,7 +10,6 @@ while nothing is pinned.
 
 from __future__ import annotations
 
-import atexit
 import datetime as dt
 import random
 import re
@@ -19,13 +18,14 @@ import uuid
 from contextlib import contextmanager
 from functools import lru_cache
 from hashlib import blake2b
-from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from itertools import chain, pairwise
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+
+from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
+from raftdjango.sql.values import _scratch_connection, evaluate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    from raftdjango.entries.commands import Pins
 
 RANDOM_BYTES_MAX = 1_000_000_000
 _NOW = "now"
@@ -75,6 +75,16 @@ _FORBIDDEN_TABLES = {
 }
 
 
+class PinnedValues(Protocol):
+    """The seed and the time that a log entry fixes for one statement, as in `entries.Pins`."""
+
+    @property
+    def random_seed(self) -> bytes: ...
+
+    @property
+    def now(self) -> str: ...
+
+
 class _RandomBytes:
     """An endless stream of bytes that a seed decides, the same in every version of Python."""
 
@@ -94,18 +104,7 @@ class _RandomBytes:
         return taken
 
 
-@lru_cache(maxsize=1)
-def builtin() -> sqlite3.Connection:
-    """A connection that still has SQLite's own functions, to compute what the replaced ones do.
-
-    All threads use it.  From Python 3.12 on they could share a cached statement and get each other's results:
-    https://github.com/python/cpython/issues/118172
-    """
-    connection = sqlite3.connect(
-        ":memory:", isolation_level=None, check_same_thread=False, cached_statements=0
-    )
-    atexit.register(connection.close)
-    return connection
+builtin = _scratch_connection
 
 
 class Pinning:
@@ -127,7 +126,7 @@ class Pinning:
             self._install()
 
     @contextmanager
-    def pinned(self, pins: Pins) -> Iterator[None]:
+    def pinned(self, pins: PinnedValues) -> Iterator[None]:
         """For the statement executed inside, the functions compute from these pins."""
         self._install()
         before = self._now, self._random
@@ -143,7 +142,7 @@ class Pinning:
         create = self._connection.create_function
         for name in _CURRENT:
             create(name, 0, self._current(name), deterministic=True)
-        known = {row[0] for row in builtin().execute("SELECT name FROM pragma_function_list")}
+        known = str(evaluate("group_concat(name, ' ') FROM pragma_function_list")).split()
         for name in _TIME_ARGUMENTS:
             if name in known:
                 create(name, -1, self._time_function(name), deterministic=True)
@@ -166,7 +165,7 @@ class Pinning:
             if self._now is not None:
                 return self._now[part]
             self._refuse(name)
-            return builtin().execute(f"SELECT {name}").fetchone()[0]
+            return evaluate(name)
 
         return current
 
@@ -184,10 +183,10 @@ class Pinning:
                 if len(values) > place and isinstance(values[place], str):
                     values[place] = self._time_value(name, values[place])
             for value in values[places[-1] + 1 :]:
-                if isinstance(value, str) and value.strip().lower() in _LOCAL_TIME:
-                    self._local_time(value)
+                if isinstance(value, str) and _is_local_time(value):
+                    self._refuse_local_time(value)
             marks = ", ".join("?" * len(values))
-            return builtin().execute(f"SELECT {name}({marks})", values).fetchone()[0]
+            return evaluate(f"{name}({marks})", values)
 
         return compute
 
@@ -199,7 +198,7 @@ class Pinning:
         self._refuse(f"{name}('now')")
         return value
 
-    def _local_time(self, modifier: str) -> None:
+    def _refuse_local_time(self, modifier: str) -> None:
         if self._now is not None or self._outside == "refused":
             raise ValueError(f"'{modifier}' depends on the time zone of the machine.")
 
@@ -229,6 +228,10 @@ class Pinning:
             return self._random.take(count)
         self._refuse(what)
         return random.SystemRandom().randbytes(count)
+
+
+def _is_local_time(modifier: str) -> bool:
+    return modifier.strip().lower() in _LOCAL_TIME
 
 
 def _as_sqlite_reads(argument: Any) -> Any:
@@ -282,24 +285,24 @@ def unpinnable(sql: str, *, in_time_zone: bool = False) -> str | None:
     Judged by the text alone, on the safe side: a column that has the name of a table of SQLite's
     that describes one node is refused in vain, nothing is let through by a quoted name.
     """
-    in_time_function = [False]  # For each open parenthesis.
-    for before, (kind, value, _) in pairwise([Token("mark", "", 0), *tokens(sql)]):
-        name = value.lower()
-        if kind == "text":
-            if in_time_function[-1] and not in_time_zone and name.strip() in _LOCAL_TIME:
-                return f"the modifier '{value}' depends on the time zone of the machine"
-        elif kind != "mark":
+    in_time_function = [False]  # One item for each open parenthesis.
+    for before, token in pairwise(chain([NO_TOKEN], tokenize(sql))):
+        if token.kind is TokenKind.STRING:
+            if in_time_function[-1] and not in_time_zone and _is_local_time(token.unquoted):
+                return f"the modifier {token.text} depends on the time zone of the machine"
+        elif token.is_identifier:
+            name = token.unquoted.lower()
             if name.startswith("pragma_"):
                 return f"{name} describes one node's database"
             if name in _FORBIDDEN_TABLES:
                 return f"{name} {_FORBIDDEN_TABLES[name]}"
-        elif value == "(":
-            function = "" if before.kind == "text" else before.text.lower()
+        elif token.symbol == "(":
+            function = before.unquoted.lower() if before.is_identifier else ""
             if function in FORBIDDEN_FUNCTIONS:
                 return f"{function}() {FORBIDDEN_FUNCTIONS[function]}"
             # To Django's functions 'UTC' is the name of a zone.
             is_within = in_time_function[-1] and not function.startswith("django_")
             in_time_function.append(is_within or function in _TIME_ARGUMENTS)
-        elif value == ")" and len(in_time_function) > 1:
+        elif token.symbol == ")" and len(in_time_function) > 1:
             in_time_function.pop()
     return None

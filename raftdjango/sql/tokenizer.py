@@ -101,9 +101,9 @@ _TOKEN = re.compile(
 _KINDS = {kind.value: kind for kind in TokenKind}
 
 
-def tokenize(sql: str) -> Iterator[Token]:
-    """Yield the tokens of `sql`, without comments and white space."""
-    for match in _TOKEN.finditer(sql):
+def tokenize(sql: str, start: int = 0) -> Iterator[Token]:
+    """Yield the tokens of `sql` from the offset `start`, without comments and white space."""
+    for match in _TOKEN.finditer(sql, start):
         group = match.lastgroup
         if group is None:
             return
@@ -112,10 +112,22 @@ def tokenize(sql: str) -> Iterator[Token]:
             symbol = text.upper() if text.isascii() else ""
         else:
             symbol = text if group == "operator" else ""
-        yield Token(_KINDS[group], text, match.start(group), symbol)
+        # `Token()` would go through a constructor that is written in Python.
+        yield tuple.__new__(Token, (_KINDS[group], text, match.start(group), symbol))
 
 
 @lru_cache(maxsize=1024)
 def has_keyword(sql: str, keyword: str) -> bool:
-    """Return whether `sql` has the upper-case `keyword` outside quotes and comments."""
-    return any(token.symbol == keyword for token in tokenize(sql))
+    """Return whether `sql` has the upper-case `keyword` outside quotes and comments.
+
+    The applier reads table definitions with this function, so all releases must give the same
+    answer. That is why it keeps two departures from SQLite: a non-ASCII sign such as "€" ends a
+    keyword, and a byte order mark directly before a keyword hides it.
+    """
+    for token in tokenize(sql) if keyword in sql.upper() else ():
+        head, following = token.text[: len(keyword)], token.text[len(keyword) :][:1]
+        if token.kind is TokenKind.WORD and head.isascii() and head.upper() == keyword:
+            has_ended = not following.isalnum() and following not in {"_", "$"}
+            if has_ended and not sql.endswith("\ufeff", 0, token.start):
+                return True
+    return False

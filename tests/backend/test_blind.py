@@ -16,8 +16,9 @@ from django.db.models.functions import Upper
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.backends.sqlite3.blind import by_key as blind
+from raftdjango.backends.sqlite3.blind.by_key import BlindTable
 from raftdjango.backends.sqlite3.capture.tables import read_spec
+from raftdjango.sql.values import NotBindable, bound_row
 from tests.backend.blind_models import (
     Colour,
     Drawn,
@@ -109,7 +110,7 @@ def test_storage_classes_are_what_the_driver_binds(values: list[Any]) -> None:
     raw = connection.connection or connection.cursor().connection
     for value in kinds:
         bound = raw.execute("SELECT typeof(?1), quote(?1)", (value,)).fetchall()
-        (mine,) = blind.storage_row([value])
+        (mine,) = bound_row([value])
         assert raw.execute("SELECT typeof(?1), quote(?1)", (mine,)).fetchall() == bound
         assert type(mine) in {int, float, str, bytes, type(None)}
 
@@ -151,21 +152,21 @@ def _relatives(value: Any) -> list[Any]:
 def test_only_columns_with_constant_defaults_may_be_left_out(default: str, constant: bool) -> None:
     with closing(sqlite3.connect(":memory:")) as raw:
         raw.execute(f"CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT, b {default})")
-        quoted = blind.Quoted(read_spec(raw, "t"))
+        quoted = BlindTable(read_spec(raw, "t"))
     assert (quoted.insert_shape(("id", "a")) is not None) is constant
     assert quoted.insert_shape(("id", "a", "b"))
 
 
 def test_adapters_of_the_driver_are_used() -> None:
-    row = blind.storage_row([True, Decimal("1.50"), dt.date(2024, 5, 6), float("nan"), Level.HIGH])
+    row = bound_row([True, Decimal("1.50"), dt.date(2024, 5, 6), float("nan"), Level.HIGH])
     assert row == (1, "1.50", "2024-05-06", None, 2)
     assert [type(value) for value in row] == [int, str, str, type(None), int]
 
 
 @pytest.mark.parametrize("value", [2**63, -(2**63) - 1, object(), [1], 1j])
 def test_what_the_driver_refuses_is_left_to_it(value: Any) -> None:
-    with pytest.raises(blind.NotLiteral):
-        blind.storage_row([value])
+    with pytest.raises(NotBindable):
+        bound_row([value])
 
 
 @committed

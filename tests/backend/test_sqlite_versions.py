@@ -13,11 +13,11 @@ import pytest
 
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
 from raftdjango.backends.sqlite3.blind.by_key import (
-    Quoted,
+    BlindTable,
     insert_operation,
-    numbers_in,
 )
 from raftdjango.backends.sqlite3.capture.tables import read_spec
+from raftdjango.sql.values import to_number
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -100,7 +100,7 @@ def test_changes_with_a_condition(seed: int) -> None:
     old, new = sqlite3.connect(":memory:", isolation_level=None), apsw.Connection(":memory:")
     old.execute(DDL)
     new.execute(DDL)
-    quoted = Quoted(read_spec(old, "t"))
+    quoted = BlindTable(read_spec(old, "t"))
     travelled = 0
     for number in range(3_000):
         if number % 50 == 0:
@@ -130,7 +130,7 @@ def test_numbers_in_inserts() -> None:
     old, new = sqlite3.connect(":memory:"), apsw.Connection(":memory:")
     new.execute(DDL)
     old.execute(DDL)
-    shape = Quoted(read_spec(old, "t")).insert_shape(("id", "r", "d"))
+    shape = BlindTable(read_spec(old, "t")).insert_shape(("id", "r", "d"))
     assert shape is not None
     draw = random.Random(1)
     for key in range(20_000):
@@ -148,7 +148,7 @@ def test_threads_that_convert_numbers_at_once_each_get_their_own():
 
     def converted(thread):
         texts = [f"{thread}{number}.5" for number in range(3000)]
-        return [text for text in texts if numbers_in((text,), (0,)) != (float(text),)]
+        return [text for text in texts if to_number(text) != float(text)]
 
     with ThreadPoolExecutor(8) as threads:
         assert list(threads.map(converted, range(1, 9))) == [[]] * 8

@@ -62,6 +62,7 @@ TRAVELS: dict[str, Callable[[], int]] = {
     "decimals listed": lambda: ALL.exclude(amount__in=[0, Decimal("1.25888")]).update(big=9),
     "a large number as a float": lambda: ALL.update(big=(F("big") + 2**53) * 1.0),
     "a percent sign": lambda: ALL.update(char=RawSQL("'50%%'", [])),
+    "a cast in a text": lambda: ALL.update(char=RawSQL("'CAST((1) AS NUMERIC)'", [])),
     "a float": lambda: ALL.filter(number__gte=0.1).update(number=F("number") - 0.1),
     "columns compared": lambda: ALL.filter(integer__lt=F("big")).update(char=None),
     "case": lambda: ALL.update(char=Case(When(char="a", then=Value("b")), default=Value("c"))),
@@ -79,7 +80,6 @@ EXECUTED: dict[str, Callable[[], Any]] = {
     "a calculated decimal compared": lambda: (
         ALL.alias(total=F("amount") * F("integer")).filter(total__lt=3).update(flag=True)
     ),
-    "a cast in a text": lambda: ALL.update(char=RawSQL("'CAST((1) AS NUMERIC)'", [])),
     "a calculation within": lambda: ALL.update(at=RawSQL('COALESCE("day", "at", 2 - 1)', [])),
     "a sign": lambda: ALL.update(day=RawSQL('+"at"', [])),
     "a column twice": lambda: Visit.objects.update(place=None, place_id=Place.objects.first().pk),

@@ -9,9 +9,10 @@ from contextlib import closing
 import pytest
 from django.utils.safestring import mark_safe
 
-from raftdjango.entries import MalformedCommand, pack_row, row_digest, storage_row, unpack_row
+from raftdjango.entries import MalformedCommand, pack_row, row_digest, unpack_row
 from raftdjango.entries.rows import pack_rows, unpack_rows
 from raftdjango.sql.digests import tables_digest, user_tables
+from raftdjango.sql.values import storage_row
 
 
 class Number(enum.IntEnum):

@@ -1,1 +1,5 @@
-"""Recognises writes whose effect is known without executing them."""
+"""Turns writes into operations that the appliers execute, so that the worker does not have to.
+
+Such a write is called blind, because the worker sends it without having read the rows. Wherever a
+function of this package returns None, the worker executes the statement and sends its rows instead.
+"""

@@ -1,188 +1,162 @@
-"""An UPDATE or DELETE with a condition, as one operation: each node finds the rows by itself.
+"""Turns an UPDATE or DELETE with a condition into one operation, whose rows each node finds itself.
 
-Such a statement keeps no other writer waiting, however many rows it changes, and meets no conflict.  Its effect
-must be a function of the rows, in whatever order a node meets them.  What is not surely so is executed here,
-and its rows travel.
+Such a statement never makes other writers wait and never conflicts, however many rows it changes.
+Its effect must depend only on the table's rows, in whatever order a node visits them.
 """
 
 from __future__ import annotations
 
-import re
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.backends.sqlite3.base import FORMAT_QMARK_REGEX
 
-from raftdjango.backends.sqlite3.blind.by_key import (
-    NAME,
-    NUMERIC,
-    REAL,
-    NotLiteral,
-    numbers_in,
-    storage_row,
-)
 from raftdjango.entries import ChangeWhere
-from raftdjango.sql.determinism import is_exact, may_be_parameters, repeatable_change
-from raftdjango.sql.pinning import builtin
+from raftdjango.sql import casts
+from raftdjango.sql.determinism import SQL_LENGTH_MAX, are_repeatable_parameters, repeatable_change
+from raftdjango.sql.values import (
+    NotBindable,
+    bound_row,
+    converts_exactly,
+    evaluate,
+    to_number,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdjango.backends.sqlite3.blind.by_key import Quoted
+    from raftdjango.backends.sqlite3.blind.by_key import BlindTable
     from raftdjango.entries import Row, Value
-    from raftdjango.sql.determinism import Term
+    from raftdjango.sql.determinism import RowExpression
 
-_CAST_PARAMETER = r"CAST\(\? AS (?P<type>NUMERIC|REAL)\)"
-_CAST = re.compile(rf"{_CAST_PARAMETER}|CAST(?=\(\()| AS NUMERIC(?=\))")
-"""What Django puts around decimal values and calculations.  The log takes no casts."""
-_ARITHMETIC = re.compile(rf"(?:{NAME}|[-+*?().\d ])++")
-"""Only here may casts go.  In a comparison they also make a number of the other side."""
-_COMPARISON = (
-    rf"(?:^|\(|\b(?:AND|OR|WHEN) )(?:{NAME}\.)?{NAME} "
-    r"(?:(?:[<>]=?|=) \?|BETWEEN \? AND \?|IN \(\?(?:, \?)*+\))(?=$|\)| (?:AND|OR|THEN)\b)"
-)
-_PARAMETERS = re.compile(rf"(?P<compared>{_COMPARISON})|{_CAST_PARAMETER}|\?")
-_TOKEN = re.compile(rf"{NAME}|'[^']*'|\w+|\S")
-BY_COLUMN = "by column"
+_NUMERIC, _REAL, _OTHER = "INTEGER or NUMERIC", "REAL", "TEXT or BLOB"
+"""The groups of column affinities that convert values differently."""
 
 
-class Expression(NamedTuple):
-    """What a statement assigns to a column, or its condition."""
+class _Clause(NamedTuple):
+    """One assignment of an UPDATE, or the condition of an UPDATE or DELETE."""
 
     column: str
-    """Quoted; empty for the condition."""
-    term: Term
+    """The quoted name of the assigned column, or empty for the condition."""
+    expression: RowExpression
     had_casts: bool
     conversions: tuple[str, ...]
-    """What SQLite makes of each parameter: the type of its cast, `BY_COLUMN` if it is stored in a column or
-    compared with one, or empty if that is not known."""
+    """How SQLite would convert each parameter; see `casts.parameter_conversions()`."""
 
 
-def change_where(quoted: Quoted, sql: str, parameters: Sequence[Any]) -> ChangeWhere | None:
-    """The statement, as Django's compilers write it, as an operation; None: execute it."""
-    update, delete = f"UPDATE {quoted.table} SET ", f"DELETE FROM {quoted.table}"
-    if not sql.startswith((update, delete)):
+def change_where(table: BlindTable, sql: str, parameters: Sequence[Any]) -> ChangeWhere | None:
+    """Return the operation for an UPDATE or DELETE as Django's compilers write it."""
+    update, delete = f"UPDATE {table.quoted_name} ", f"DELETE FROM {table.quoted_name}"
+    if not sql.startswith((f"{update}SET ", delete)):
         return None
-    read = _read(sql[len(update) - 4 if sql.startswith(update) else len(delete) :].strip())
-    if read is None:
+    parsed = _parse(sql[len(update if sql.startswith(update) else delete) :].strip())
+    if parsed is None:
         return None
-    text, expressions = read
-    columns = tuple(quoted.positions.get(each.column, -1) for each in expressions if each.column)
+    rewritten, clauses = parsed
+    columns = tuple(table.positions.get(clause.column, -1) for clause in clauses if clause.column)
     if -1 in columns or len(set(columns)) < len(columns):
         return None
-    if not quoted.spec.kept_unique.isdisjoint(columns):
-        return None  # Whether a unique value is taken meanwhile depends on the order.
-    if len(parameters) != sum(each.term.parameters for each in expressions):
+    if not table.spec.kept_unique.isdisjoint(columns):
+        return None  # Whether a unique constraint fails depends on the order of the rows.
+    if len(parameters) != sum(len(clause.conversions) for clause in clauses):
         return None
     try:
-        given = storage_row(parameters)
-    except NotLiteral:
+        bound = bound_row(parameters)
+    except NotBindable:
         return None
     values: list[Value] = []
-    for each in expressions:
-        own = _values(quoted, each, given[len(values) : len(values) + each.term.parameters])
+    for clause in clauses:
+        own = _convert(table, clause, bound[len(values) : len(values) + len(clause.conversions)])
         if own is None:
             return None
         values.extend(own)
-    return ChangeWhere(quoted.source, columns, text, tuple(values))
+    return ChangeWhere(table.spec.table, columns, rewritten, tuple(values))
 
 
 @lru_cache(maxsize=256)
-def _read(sql: str) -> tuple[str, tuple[Expression, ...]] | None:
-    """What follows the table's name, as the applier is to execute it, and its expressions."""
+def _parse(sql: str) -> tuple[str, tuple[_Clause, ...]] | None:
+    """Return what follows the table's name, rewritten for the applier, and its clauses."""
     sql = FORMAT_QMARK_REGEX.sub("?", sql).replace("%%", "%")
-    # Of the same length, so that each expression has the same place in both.
-    text = _CAST.sub(lambda cast: ("?" if cast["type"] else "").ljust(len(cast[0])), sql)
-    found = repeatable_change(text)
-    if found is None:
+    if len(sql) > SQL_LENGTH_MAX:
         return None
-    assignments, condition = found
-    terms = [(f'"{name}"', term) for name, term in assignments]
-    expressions = []
-    for column, term in terms if condition is None else [*terms, ("", condition)]:
-        before, after = sql[term.start : term.end], text[term.start : term.end]
-        had_casts = before != after
-        is_arithmetic = _ARITHMETIC.fullmatch(after) and (term.calculates or not term.names)
-        conversions = _conversions(before.strip())
-        if (had_casts and not (column and is_arithmetic)) or len(conversions) != term.parameters:
+    text = casts.without_casts(sql)
+    expressions = repeatable_change(text)
+    if expressions is None:
+        return None
+    clauses = []
+    # Going backwards keeps the offsets of the remaining expressions valid while the text grows.
+    for column, expression in reversed(expressions):
+        start, end = expression.start, expression.end
+        original, plain = sql[start:end], text[start:end]
+        # Casts can be dropped only from assigned arithmetic. In a comparison, a cast also makes
+        # SQLite convert the other side to a number.
+        is_copy = expression.names and not expression.has_arithmetic
+        if original != plain and (not column or is_copy or not casts.is_arithmetic(plain)):
             return None
-        expressions.append(Expression(column, term, had_casts, conversions))
-    for _, term in reversed(terms):
-        if term.calculates:
-            if not _ends_in_calculation(text[term.start : term.end]):
+        if column and expression.has_arithmetic:
+            if not casts.yields_number(plain):
                 return None
-            # Versions of SQLite do not agree on how to store -0.0, and adding 0 changes no other number.
-            text = f"{text[: term.start]}({text[term.start : term.end]}) + 0 {text[term.end :]}"
-    return text, tuple(expressions)
+            # Versions of SQLite disagree on how to store -0.0. Adding 0 changes only that number.
+            text = f"{text[:start]}({plain}) + 0 {text[end:]}"
+        conversions = casts.parameter_conversions(original)
+        clauses.append(_Clause(column, expression, original != plain, conversions))
+    return text, tuple(reversed(clauses))
 
 
-def _ends_in_calculation(sql: str) -> bool:
-    """Whether the expression comes to a number for sure, unlike `COALESCE(a - 1, b)` or `+a`."""
-    depth, before, operators, others = 0, "(", [], []
-    for part in _TOKEN.findall(sql):
-        depth += (part == "(") - (part == ")")
-        if part in {"+", "-", "*"} and before not in {"(", ",", "+", "-", "*"}:
-            operators.append(depth)
-        elif part not in {"(", ")"}:
-            others.append(depth)
-        before = part
-    return bool(operators) and min(operators) <= min(others, default=0)
+def _convert(table: BlindTable, clause: _Clause, parameters: Row) -> Row | None:
+    """Return a clause's parameters, with the conversions to numbers that SQLite would make.
 
-
-def _conversions(sql: str) -> tuple[str, ...]:
-    """See `Expression.conversions`."""
-    if sql == "?":
-        return (BY_COLUMN,)
-    found: list[str] = []
-    for match in _PARAMETERS.finditer(sql):
-        found += [BY_COLUMN if match["compared"] else match["type"] or ""] * match[0].count("?")
-    return tuple(found)
-
-
-def _values(quoted: Quoted, expression: Expression, given: Row) -> Row | None:
-    """The expression's parameters, with numbers for texts where SQLite would make some.
-
-    None: versions of SQLite may not agree, as on the last digits of a number that becomes a text.
+    Return None if versions of SQLite may disagree, for example when a float becomes a text.
     """
-    column, term, had_casts, _ = expression
-    names = {f'"{name}"' for name in term.names} - {quoted.table}
-    if not names <= quoted.positions.keys():
+    column, expression, had_casts, _ = clause
+    names = expression.names - {table.quoted_name}
+    if not names <= table.positions.keys():
         return None
-    affinity = quoted.affinity(quoted.positions[column]) if column else ""
-    affinities = {quoted.affinity(quoted.positions[name]) for name in names}
-    involved = affinities | {affinity} - {""}
-    if involved and involved <= {NUMERIC, REAL}:
-        if affinity == NUMERIC and REAL in affinities and not term.calculates:
+    target = _affinity(table, column) if column else None
+    sources = {_affinity(table, name) for name in names}
+    involved = sources | {target} - {None}
+    if involved and _OTHER not in involved:
+        if target is _NUMERIC and _REAL in sources and not expression.has_arithmetic:
             return None
-        numbers = _numbers(expression, given)
-        if numbers is None or term.calculates or not column:
+        numbers = _to_numbers(clause, parameters)
+        if numbers is None or expression.has_arithmetic or not column:
             return numbers
-        return tuple(map(_stored, numbers))
+        return tuple(map(_whole_float_to_integer, numbers))
     if had_casts:
         return None
-    if term.is_value and type(given[0]) is not float:
-        return given
-    if term.relates or (affinity and len(involved) > 1) or not may_be_parameters(given):
+    if expression.is_parameter and type(parameters[0]) is not float:
+        return parameters
+    if expression.may_convert or (column and len(involved) > 1):
         return None
-    return given
+    return parameters if are_repeatable_parameters(parameters) else None
 
 
-def _numbers(expression: Expression, given: Row) -> Row | None:
-    """The parameters of an expression over numeric columns, converted here; None if that is in doubt."""
+def _affinity(table: BlindTable, quoted_column: str) -> str:
+    position = table.positions[quoted_column]
+    if position in table.spec.real:
+        return _REAL
+    return _NUMERIC if position in table.spec.numeric else _OTHER
+
+
+def _to_numbers(clause: _Clause, parameters: Row) -> Row | None:
+    """Convert the parameters of a clause over numeric columns, or return None if that is unsafe."""
     numbers: list[Value] = []
-    for value, conversion in zip(given, expression.conversions, strict=True):
-        if conversion == BY_COLUMN:
-            numbers += numbers_in((value,), (0,))
+    for value, conversion in zip(parameters, clause.conversions, strict=True):
+        if conversion == casts.BY_COLUMN:
+            numbers.append(to_number(value))
         elif conversion:
-            numbers += builtin().execute(f"SELECT CAST(? AS {conversion})", (value,)).fetchone()
-        elif isinstance(value, str | bytes) and (expression.had_casts or not is_exact(str(value))):
+            numbers.append(evaluate(f"CAST(? AS {conversion})", (value,)))
+        elif isinstance(value, str | bytes) and (
+            clause.had_casts or not converts_exactly(str(value))
+        ):
             return None
         else:
             numbers.append(value)
     return tuple(numbers)
 
 
-def _stored(value: Value) -> Value:
-    """As all versions of SQLite store it in a numeric column, where floats that are whole become integers."""
-    is_whole = type(value) is float and value.is_integer() and abs(value) < 2**63
-    return int(value) if is_whole else value  # type: ignore[arg-type]
+def _whole_float_to_integer(value: Value) -> Value:
+    """Make a whole float an integer, so that all versions of SQLite store the same value."""
+    if type(value) is float and value.is_integer() and abs(value) < 2**63:
+        return int(value)
+    return value

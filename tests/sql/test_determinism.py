@@ -7,7 +7,8 @@ import sqlite3
 
 import pytest
 
-from raftdjango.sql.determinism import is_repeatable, may_be_parameters, rows_digest, storage_sql
+from raftdjango.entries.rows import rows_digest
+from raftdjango.sql.determinism import are_repeatable_parameters, is_repeatable, storage_sql
 
 DJANGO = [
     'SELECT "t"."id", "t"."x" FROM "t" WHERE "t"."id" = 3 LIMIT 21',
@@ -150,17 +151,17 @@ def test_what_is_not(sql):
 
 @pytest.mark.parametrize("text", ["1.5", " 2.", "1e3", "-.5", "12345678901234567890"])
 def test_parameters_of_which_sqlite_might_make_an_inexact_number(text):
-    assert not may_be_parameters((text,))
+    assert not are_repeatable_parameters((text,))
 
 
 def test_a_float_cannot_be_a_parameter():
-    assert may_be_parameters((None, 1, "a", "12", "1.5x", b"1.5", "2026-01-02", ""))
-    assert not may_be_parameters((1, 1.5))
+    assert are_repeatable_parameters((None, 1, "a", "12", "1.5x", b"1.5", "2026-01-02", ""))
+    assert not are_repeatable_parameters((1, 1.5))
 
 
 def test_a_text_that_begins_with_a_million_digits_is_no_number():
     """A pattern that backtracks over the digits would take hours."""
-    assert may_be_parameters(("1" * 10**6 + "x",))
+    assert are_repeatable_parameters(("1" * 10**6 + "x",))
 
 
 def test_results_are_named_by_their_rows_in_any_order():

@@ -1,0 +1,50 @@
+"""Statements are classified by their first words."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.sql.classify import Kind, begun_mode, classify, savepoint_name
+
+
+@pytest.mark.parametrize(
+    ("sql", "kind"),
+    [
+        ("", Kind.READ),
+        ("nonsense", Kind.READ),
+        ("(SELECT 1)", Kind.READ),
+        ("EXPLAIN DELETE FROM t", Kind.READ),
+        ("WITH \"delete\" AS (VALUES (')')) SELECT 1", Kind.READ),
+        ("WITH a AS (SELECT 1) /* SELECT */ delete FROM t", Kind.WRITE),
+        ("; -- SELECT\n insert INTO t VALUES (1)", Kind.WRITE),
+        ("\ufeffUPDATE t SET a = 1", Kind.WRITE),
+        ("INSERT INTO t SELECT * FROM sqlite_sequence", Kind.WRITE),
+        ("DELETE FROM sqlite_sequences", Kind.WRITE),
+        ('UPDATE "sqlite_sequence" SET seq = 0', Kind.SEQUENCE),
+        ("DELETE FROM [main] . SQLITE_SEQUENCE", Kind.SEQUENCE),
+        ("INSERT OR REPLACE INTO sqlite_sequence VALUES ('t', 1)", Kind.SEQUENCE),
+        ("DROP TABLE t", Kind.SCHEMA),
+        ("ROLLBACK", Kind.TRANSACTION),
+        ("ROLLBACK -- TO a", Kind.TRANSACTION),
+        ("rollback transaction to a", Kind.ROLLBACK_TO),
+        ("VACUUM", Kind.REFUSED),
+    ],
+)
+def test_kinds(sql, kind):
+    assert classify(sql) is kind
+
+
+@pytest.mark.parametrize(
+    ("sql", "mode"),
+    [("BEGIN", ""), ("BEGIN TRANSACTION", ""), ("begin immediate;", "IMMEDIATE"), ("END", None)],
+)
+def test_begun_mode(sql, mode):
+    assert begun_mode(sql) == mode
+
+
+@pytest.mark.parametrize(
+    "sql",
+    ['SAVEPOINT "A"', "release a ;", "RELEASE SAVEPOINT [a] -- b", "ROLLBACK TO SAVEPOINT 'a'"],
+)
+def test_savepoint_name(sql):
+    assert savepoint_name(sql) == "a"

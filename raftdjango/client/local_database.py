@@ -1,7 +1,7 @@
-"""What a client reads in its own node's database: which cluster it belongs to, and stored outcomes.
+"""Reads the cluster id and the stored outcomes from this machine's database file.
 
-On a connection of its own, read-only and closed at once, so that it neither disturbs the worker's
-transaction nor is disturbed by it.
+Each function opens a read-only connection of its own and closes it at once, so that it is
+independent of the worker's transaction.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 
 
 def connect_read_only(path: Path) -> sqlite3.Connection:
-    """A connection that cannot write and does not make the file."""
+    """Open a connection that cannot write, and does not create a missing file."""
     uri = f"{path.absolute().as_uri()}?mode=ro"
     return sqlite3.connect(uri, uri=True, isolation_level=None, timeout=5.0)
 
 
 def local_state(path: Path) -> AppliedState | None:
-    """The database's applied state; None where there is no database of a cluster (yet)."""
+    """Return the database's applied state, or None if it is missing, unreadable or has none."""
     if not path.exists():
         return None
     try:
@@ -37,9 +37,9 @@ def local_state(path: Path) -> AppliedState | None:
 
 
 def not_adopted(path: Path) -> str:
-    """What to do with a database file that was filled before there was a cluster; empty: it was not.
+    """Return instructions if the file has tables but belongs to no cluster, or an empty string.
 
-    Raises `sqlite3.Error` where the file cannot be read.
+    Raise `sqlite3.Error` if the file cannot be read.
     """
     if not path.exists():
         return ""
@@ -58,7 +58,7 @@ def not_adopted(path: Path) -> str:
 
 
 def local_outcome(path: Path, proposal_id: bytes) -> tuple[Verdict | None, AppliedState | None]:
-    """The stored verdict of a proposal and the applied state, both of one moment."""
+    """Return a proposal's stored verdict and the applied state, both from one snapshot."""
     with closing(connect_read_only(path)) as connection:
         connection.execute("BEGIN")
         found = stored_outcome(connection, proposal_id)

@@ -1,9 +1,10 @@
-"""Whether there is a raftnode on this machine at all, asked while a worker waits for one.
+"""Decides whether a worker that cannot reach its raftnode should keep waiting.
 
-One that is restarted is back within seconds and must cost no write; one that was never started does
-not come, and a user who forgot it should not wait for the whole deadline to hear so.  One of
-another user never hears this process, and one that is about to start cannot wait for itself: both are
-told at once.
+* A raftnode that is being restarted is back within seconds. The worker waits, so no write fails.
+* A raftnode that was never started will not come. The worker gives up after `GRACE_S`, so that the
+  user need not wait for the whole timeout.
+* A raftnode of another user is not accessible, and a raftnode that is starting cannot wait for
+  itself. In these cases the worker gives up at once.
 """
 
 from __future__ import annotations
@@ -22,19 +23,21 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.client")
 
 GRACE_S = 5.0
-"""So long a worker waits for a raftnode that is not there: a supervisor's pause."""
+"""How long a worker waits for a missing raftnode. This covers a supervisor's pause."""
 RESTART_S = 60.0
-"""One that ended within this time is taken to be restarted, and waited for: a large project may need
-long to import itself, on a busy machine."""
+"""A raftnode that stopped less than this long ago is assumed to be restarting, and is waited for.
+
+A large project may take long to import on a busy machine.
+"""
 WARNING_S = 1.0
-"""After so long it says what it waits for."""
+"""After this long, the worker logs what it is waiting for."""
 
 
-ITSELF = "this is the raftnode's own process, which takes writes and fresh reads only once it has started"
+OWN_PROCESS = "this is the raftnode's own process, which takes writes and fresh reads only once it has started"
 
 
 def other_user(socket: Path, database: Path) -> str:
-    """What to tell where another user's raftnode keeps this process out; empty if none does."""
+    """Return an explanation if file permissions lock this process out, or an empty string."""
     for path in (socket, database):
         if place := closed(path):
             me, owner = this_user(), owner_of(socket.parents[1]) or owner_of(place)
@@ -45,22 +48,24 @@ def other_user(socket: Path, database: Path) -> str:
 
 
 def never_answers(socket: Path, database: Path) -> str:
-    """What to tell where no raftnode will ever answer this thread; empty if one may."""
-    return ITSELF if waits_for_itself() else other_user(socket, database)
+    """Return an explanation if no raftnode can ever answer this thread, or an empty string."""
+    return OWN_PROCESS if waits_for_itself() else other_user(socket, database)
 
 
-class Absence:
-    """One wait's view: whether there is a socket, or a raftnode that starts or ends."""
+class NodeAbsence:
+    """Tracks for how long there has been no sign of a raftnode during one request."""
 
     def __init__(self, socket: Path, lock: Path, *, worth_a_warning: bool) -> None:
         self._socket = socket
         self._lock = lock
         self._since: float | None = None
-        self._to_warn = worth_a_warning
+        self._should_warn = worth_a_warning
 
-    def for_good(self, why: str) -> bool:
-        """Whether to give up: there was no raftnode for so long, at every look, that none is likely to
-        come, or none can."""
+    def should_give_up(self, why: str) -> bool:
+        """Return whether no raftnode can come, or none has shown itself for so long that none will.
+
+        `why` describes the latest failure, for the warning.
+        """
         if waits_for_itself() or closed(self._socket):
             return True
         if self._is_raftnode_there():
@@ -69,16 +74,17 @@ class Absence:
         now = time.monotonic()
         if self._since is None:
             self._since = now
-        if self._to_warn and now - self._since >= WARNING_S:
-            self._to_warn = False
+        if self._should_warn and now - self._since >= WARNING_S:
+            self._should_warn = False
             logger.warning("Waiting: %s", why)
         return now - self._since >= GRACE_S and not self._ended_lately()
 
     def _is_raftnode_there(self) -> bool:
         try:
-            if self._socket.exists():  # perhaps of a raftnode that was killed: then it comes back
+            # The socket may be left by a killed raftnode, which is expected to come back.
+            if self._socket.exists():
                 return True
-            # Read, never locked: a raftnode that starts at this moment would be refused the lock.
+            # Only read the lock file. Locking it would keep out a raftnode that is starting now.
             holder = self._lock.read_text(encoding="ascii", errors="replace").strip()
         except FileNotFoundError:
             return False
@@ -88,7 +94,8 @@ class Absence:
 
     def _ended_lately(self) -> bool:
         try:
-            # A file's time is the wall clock's.  If that jumps, a write waits more or less: no more than that.
+            # File times are wall-clock times. If that clock jumps, a write merely waits for a
+            # longer or shorter time.
             return time.time() - self._lock.stat().st_mtime < RESTART_S  # noqa: TID251
         except OSError:
             return False

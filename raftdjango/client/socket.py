@@ -1,8 +1,8 @@
-"""A worker's way to its raftnode over the local channel.
+"""The client that talks to this machine's raftnode over the worker socket.
 
-One blocking socket per client.  When the raftnode goes away, the client comes back until the
-deadline and asks again under the same id; what it says at the end is exact: `ClusterUnavailable`
-only if no raftnode can have taken the proposal, else `CommitUncertain`.
+Each client has one blocking connection. If the raftnode goes away, the client reconnects until the
+deadline and repeats its request under the same proposal id. It then raises `ClusterUnavailable`
+only if no raftnode can have accepted the proposal, and `CommitUncertain` otherwise.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import OperationalError
 
-from raftdjango.client import pool as idle
+from raftdjango.client import pool
 from raftdjango.client.interface import INTERRUPTED, LockedOut, Outcome
 from raftdjango.client.local_database import local_outcome, local_state
-from raftdjango.client.node_down import GRACE_S, Absence, never_answers, other_user
+from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, other_user
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.conf import database_path, get_settings, group_of
@@ -37,21 +37,25 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
 
-CHANNEL_VERSION = 1
+PROTOCOL_VERSION = 1
 RECONNECT_S_MIN = 0.01
 RECONNECT_S_MAX = 0.5
 ANSWER_GRACE_S = 1.0
-"""The node answers at the deadline; so much longer the client waits for that answer."""
+"""How long the client waits beyond a deadline, because the node answers only at the deadline."""
 UNLOCK_S = 0.001
-"""Locks end with their raftnode, so the client does not wait for the next one to give them back."""
+"""The timeout for unlocking. It is tiny because a raftnode that is gone has no locks to release."""
 NOTHING_WRITTEN = "Nothing was written: "
-"""Raftnodes begin with it, too."""
+"""The start of a message about a write that certainly failed. Raftnodes use the same words."""
 
 Reason = worker_pb2.Refusal
 
 
+class UnknownOutcome(Exception):
+    """A request timed out after a raftnode may have accepted it."""
+
+
 class SocketClient:
-    """See `raftdjango.client.NodeClient`.  It serves one thread at a time."""
+    """The `NodeClient` for a real raftnode. It serves one thread at a time."""
 
     def __init__(
         self,
@@ -61,9 +65,10 @@ class SocketClient:
         database: Path | None = None,
         pooled: bool = False,
     ) -> None:
-        """Settings and file of the alias, unless a test brings those of several nodes.
+        """Prepare a client for a database alias, without connecting yet.
 
-        `pooled`: `close` leaves the connection to the next such client of this process.
+        `settings` and `database` default to those of the alias. With `pooled`, `close` leaves the
+        connection open for the next pooled client in this process.
         """
         settings = settings or get_settings()
         self._alias = alias
@@ -74,11 +79,12 @@ class SocketClient:
         self._database = database or database_path(alias)
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None
-        self._pool = (self._folder, self._group, str(self._database)) if pooled else None
+        self._pool_key = (self._folder, self._group, str(self._database)) if pooled else None
         self._tokens: set[bytes] = set()
-        """The transactions that may have locks.  `close` ends these by ending the connection."""
+        """The tokens of the transactions that may hold locks. `close` disconnects to release them.
+        """
         self._lock = threading.RLock()
-        self._is_asking = self._was_interrupted = False
+        self._is_busy = self._was_interrupted = False
         self._cluster_time_ms = 0
         self._cluster_time_at = 0.0
         self._time_may_lag = False
@@ -88,12 +94,13 @@ class SocketClient:
             raise ClusterUnavailable(f"{NOTHING_WRITTEN}{why}.")
 
     def cluster_time_ms(self) -> int:
-        """Present estimate of cluster time; asks the node once, then counts on."""
+        """Return the cluster time from the node's last answer, plus the time since that answer."""
         if not self._cluster_time_at:
             self._ask_read(None, self._connect_timeout_s)
         if self._time_may_lag:
-            # Deadlines and leases by that time could be over at once.  The leader tells the node the right one.
-            self._refresh(self._connect_timeout_s)
+            # A deadline or lease that is based on a lagging time could expire at once. A refresh
+            # makes the node learn the right time from the leader.
+            self.refresh(timeout_s=self._connect_timeout_s)
         elapsed_ms = int((time.monotonic() - self._cluster_time_at) * 1000)
         return self._cluster_time_ms + elapsed_ms
 
@@ -123,8 +130,8 @@ class SocketClient:
         propose.may_send_back = may_send_back
         try:
             answer = self._request(request, timeout_s)
-        except Doubt as doubt:
-            raise self._uncertain(proposal_id, command, doubt) from doubt
+        except UnknownOutcome as unknown:
+            raise self._uncertain(proposal_id, command, unknown) from unknown
         self._tokens.discard(proposal_id)
         outcome = answer.outcome
         verdict = decode_verdict(outcome.verdict)
@@ -134,11 +141,8 @@ class SocketClient:
             )
         return Outcome(verdict, outcome.log_index, outcome.winner_index)
 
-    def refresh(self, *, timeout_s: float) -> int:
-        """See `NodeClient.refresh`."""
-        return self._refresh(timeout_s)
-
-    def _refresh(self, timeout_s: float, *, by_entry: bool = False) -> int:
+    def refresh(self, *, timeout_s: float, by_entry: bool = False) -> int:
+        """See `NodeClient.refresh`. `by_entry` also advances the database's cluster time."""
         request = worker_pb2.Request()
         request.refresh.SetInParent()
         request.refresh.by_entry = by_entry
@@ -176,52 +180,62 @@ class SocketClient:
         """See `NodeClient.close`."""
         with self._lock:
             stream = self._stream
-            if stream is None or self._pool is None or self._tokens or self._is_asking:
+            if stream is None or self._pool_key is None or self._tokens or self._is_busy:
                 self._tokens.clear()
                 self._disconnect()
                 return
             self._stream = None
-            told = self._level, self._cluster_time_ms, self._cluster_time_at, self._time_may_lag
-            idle.keep(self._pool, idle.Idle(stream, self.transaction_bytes_max, *told))
+            state = self._level, self._cluster_time_ms, self._cluster_time_at, self._time_may_lag
+            pool.keep(
+                self._pool_key, pool.IdleConnection(stream, self.transaction_bytes_max, *state)
+            )
 
-    def _take_idle(self) -> None:
-        """Without a connection, take one that another client has left."""
-        if self._stream is None and self._pool and (kept := idle.take(self._pool)):
+    def _reuse_pooled(self) -> None:
+        """Take a connection from the pool, unless this client has one."""
+        if self._stream is None and self._pool_key and (kept := pool.take(self._pool_key)):
             self._stream, self.transaction_bytes_max, self._level = kept[:3]
             self._cluster_time_ms, self._cluster_time_at, self._time_may_lag = kept[3:]
 
     def _ask_read(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
+        """Send a request that writes nothing, and return the answer."""
         try:
             return self._request(request, timeout_s)
-        except Doubt as doubt:  # a question leaves no doubt: nothing was to be written
-            raise ClusterUnavailable(f"The raftnode did not answer: {doubt}") from doubt
+        except UnknownOutcome as unknown:  # A request that writes nothing cannot be uncertain.
+            raise ClusterUnavailable(f"The raftnode did not answer: {unknown}") from unknown
 
     def _request(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
-        """One at a time: other threads wait, but a signal handler would wait for its own thread."""
+        """Send a request and return the answer, one request at a time.
+
+        Other threads wait for their turn. A signal handler is refused, because it would wait for
+        the very thread that it has interrupted.
+        """
         with self._lock:
-            self._was_interrupted = self._is_asking
+            self._was_interrupted = self._is_busy
             if self._was_interrupted:
                 raise OperationalError(INTERRUPTED)
             try:
-                self._is_asking = True
-                answer = self._ask_until(request, timeout_s)
+                self._is_busy = True
+                answer = self._request_with_retries(request, timeout_s)
             finally:
-                self._is_asking = False
+                self._is_busy = False
             if self._was_interrupted and not answer.HasField("outcome"):
-                # After the handler's error Django would roll the open block back without a word.
+                # The handler's error has marked the open transaction for rollback. Without this
+                # error Django would roll it back silently.
                 raise OperationalError(INTERRUPTED)
             return answer
 
-    def _ask_until(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
-        """Ask until there is an answer or the time is up, over new connections if need be.
+    def _request_with_retries(
+        self, request: worker_pb2.Request | None, timeout_s: float
+    ) -> worker_pb2.Answer:
+        """Repeat a request until it is answered or the time is up, and reconnect as needed.
 
-        None asks for no more than a connection.  Raises `Doubt` when a raftnode may have taken the
-        request, `ClusterUnavailable` when none can have: early, where there is no raftnode.
+        If `request` is None, only connect. Raise `UnknownOutcome` if a raftnode may have accepted
+        the request. Otherwise raise `ClusterUnavailable`, and do so early if no raftnode runs.
         """
         deadline = time.monotonic() + timeout_s
-        gone = None
+        absence = None
         pause = RECONNECT_S_MIN
-        doubtful = False
+        maybe_taken = False
         while True:
             sent = False
             try:
@@ -230,35 +244,37 @@ class SocketClient:
                     return worker_pb2.Answer()
                 request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
                 sent = True
-                # The node answers a request that may do without the lock at once, whether it waits or not.
+                # The node answers an optional lock request promptly, even if it must wait.
                 answer_by = time.monotonic() if request.take_turn.optional else deadline
                 answer = self._ask(stream, request, answer_by + ANSWER_GRACE_S)
                 if answer.WhichOneof("body") != "refusal":
                     return answer
-                why = self._refused(answer.refusal, doubtful=doubtful)
+                why = self._handle_refusal(answer.refusal, maybe_taken=maybe_taken)
             except ConnectionLost as lost:
                 self._disconnect()
-                doubtful = doubtful or sent
+                maybe_taken = maybe_taken or sent
                 why = str(lost)
             except LockedOut:
                 raise
             except BaseException:
-                self._disconnect()  # perhaps in the middle of a frame
+                self._disconnect()  # The connection may be in the middle of a frame.
                 raise
             left = deadline - time.monotonic()
-            gone = gone or Absence(self._path, self._lock_path, worth_a_warning=timeout_s > GRACE_S)
-            is_gone = gone.for_good(why)
-            if left <= 0 or (is_gone and not doubtful):
+            absence = absence or NodeAbsence(
+                self._path, self._lock_path, worth_a_warning=timeout_s > GRACE_S
+            )
+            is_gone = absence.should_give_up(why)
+            if left <= 0 or (is_gone and not maybe_taken):
                 break
             time.sleep(min(left, pause * (0.5 + random.random())))  # noqa: S311 - jitter
             pause = min(pause * 2, RECONNECT_S_MAX)
-        if doubtful:
-            raise Doubt(why)
+        if maybe_taken:
+            raise UnknownOutcome(why)
         raise ClusterUnavailable(f"{NOTHING_WRITTEN}{why}")
 
     def _connected(self, deadline: float) -> Stream:
-        """The open connection, or a new one that has been welcomed."""
-        self._take_idle()
+        """Return the open connection, or open a new one and exchange hello and welcome on it."""
+        self._reuse_pooled()
         stream = self._stream
         if stream is not None:
             if stream.is_ours and stream.is_open:
@@ -267,18 +283,19 @@ class SocketClient:
         try:
             stream = self._stream = Stream(self._path, deadline)
         except ConnectionLost as lost:
-            missing = isinstance(lost.__cause__, FileNotFoundError)  # which the path says already
+            # The text of a FileNotFoundError would only repeat the path.
+            missing = isinstance(lost.__cause__, FileNotFoundError)
             why = self._no_raftnode if missing else f"{self._no_raftnode} ({lost})"
             raise ConnectionLost(never_answers(self._path, self._database) or why) from lost
         state = local_state(self._database)
         request = worker_pb2.Request()
-        request.hello.version = CHANNEL_VERSION
+        request.hello.version = PROTOCOL_VERSION
         request.hello.group = self._group
         request.hello.database = str(self._database)
         request.hello.cluster_id = (state.cluster_id if state else None) or b""
         answer = self._ask(stream, request, max(deadline, time.monotonic() + ANSWER_GRACE_S))
         if answer.WhichOneof("body") == "refusal":
-            raise ConnectionLost(self._refused(answer.refusal, doubtful=False))
+            raise ConnectionLost(self._handle_refusal(answer.refusal, maybe_taken=False))
         self.transaction_bytes_max = answer.welcome.transaction_bytes_max
         return stream
 
@@ -292,28 +309,28 @@ class SocketClient:
             self._level = max(1, answer.level)
         return answer
 
-    def _refused(self, refusal: worker_pb2.Refusal, *, doubtful: bool) -> str:
-        """Raise what a refusal means; one that says "not now" is returned as the reason to wait.
+    def _handle_refusal(self, refusal: worker_pb2.Refusal, *, maybe_taken: bool) -> str:
+        """Raise the exception for a final refusal. For a temporary one, return the reason.
 
-        `doubtful`: a raftnode that went away may have taken the request before.
+        `maybe_taken` says that a raftnode which has since gone away may have accepted the request.
         """
         reason, message = refusal.reason, refusal.message
         if reason == Reason.BUSY:
             return f"the raftnode is busy: {message}"
         if reason == Reason.LOCKED:
-            if not doubtful:
+            if not maybe_taken:
                 raise LockedOut
             return message
         if reason == Reason.STOPPING:
             self._disconnect()
             return message
-        if reason == Reason.TOO_LARGE and not doubtful:
+        if reason == Reason.TOO_LARGE and not maybe_taken:
             raise TransactionTooLarge(message)
         if reason == Reason.NOT_POSSIBLE:
             raise OperationalError(message)
-        if reason == Reason.UNCERTAIN or doubtful:
-            # True of the raftnode that says so, not of those that were asked before.
-            raise Doubt(message.removeprefix(NOTHING_WRITTEN))
+        if reason == Reason.UNCERTAIN or maybe_taken:
+            # "Nothing was written" holds for this raftnode, but not for those asked before it.
+            raise UnknownOutcome(message.removeprefix(NOTHING_WRITTEN))
         raise ClusterUnavailable(message)
 
     @property
@@ -325,13 +342,15 @@ class SocketClient:
             self._stream.close()
             self._stream = None
 
-    def _uncertain(self, proposal_id: bytes, command: bytes, doubt: Doubt) -> CommitUncertain:
+    def _uncertain(
+        self, proposal_id: bytes, command: bytes, unknown: UnknownOutcome
+    ) -> CommitUncertain:
         state = local_state(self._database)
         cluster_id = (state.cluster_id if state else None) or b""
         expires_at_ms = decode_command(command).expires_at_ms
         uncertain = Uncertain(self._alias, proposal_id, expires_at_ms, cluster_id)
         return CommitUncertain(
-            f"The write may or may not have been made: {doubt}",
+            f"The write may or may not have been made: {unknown}",
             str(uncertain),
             resolver=lambda timeout_s: self.resolve(uncertain, timeout_s=timeout_s),
         )
@@ -341,8 +360,8 @@ class SocketClient:
         deadline = time.monotonic() + timeout_s
         while (left := deadline - time.monotonic()) > 0:
             try:
-                # Only entries move the database's cluster time on, which decides.
-                self._refresh(left, by_entry=True)
+                # The database's cluster time decides about expiry, and only entries advance it.
+                self.refresh(timeout_s=left, by_entry=True)
             except ClusterUnavailable:
                 return None
             verdict, state = local_outcome(self._database, uncertain.proposal_id)
@@ -353,7 +372,7 @@ class SocketClient:
                 raise ValueError("The token belongs to a write of another cluster. Ask there.")
             time_ms = state.time_ms if state else 0
             if time_ms > uncertain.expires_at_ms:
-                # Later still, the stored outcome may have been pruned: then it cannot be known.
+                # After the grace period the stored outcome may have been pruned, so it is unknown.
                 pruned = time_ms > uncertain.expires_at_ms + OUTCOME_GRACE_MS
                 return None if pruned else False
             wait_s = min(
@@ -361,7 +380,3 @@ class SocketClient:
             )
             time.sleep(max(wait_s, 0.0))
         return None
-
-
-class Doubt(Exception):
-    """The time is up, and a raftnode may have taken the request."""

@@ -1,6 +1,6 @@
-"""One connection to the local channel: frames over a blocking Unix socket.
+"""A worker's connection to the worker socket, which sends and receives frames and blocks.
 
-Every failure is a `ConnectionLost`; what it means for a proposal is the client's business.
+Every failure raises `ConnectionLost`. `SocketClient` decides what that means for a proposal.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ HEADER_BYTES = 4
 ANSWER_BYTES_MAX = 512 * 1024 * 1024
 RECEIVE_BYTES = 16 * 1024
 TIMEOUT_STEP_S = 0.1
-"""A wait may last so much longer: setting another timeout for every call would be a system call each."""
+"""Timeouts are rounded up to this step, because each change of the timeout is a system call."""
 
 
 class ConnectionLost(Exception):
-    """The raftnode cannot be reached, or went away; or the deadline passed (`timed_out`)."""
+    """The raftnode cannot be reached, has closed the connection, or did not answer in time."""
 
     def __init__(self, message: str, *, timed_out: bool = False) -> None:
         super().__init__(message)
@@ -37,14 +37,14 @@ class Stream:
     """A connected socket that belongs to one process."""
 
     def __init__(self, path: Path, deadline: float) -> None:
-        """Connect; raises `ConnectionLost`."""
+        """Connect to the socket at `path`, or raise `ConnectionLost`."""
         self._pid = os.getpid()
         self._sequence = 0
         self._buffer = bytearray()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._timeout_steps = 0
         try:
-            self._wait_until(deadline)
+            self._set_timeout(deadline)
             self._socket.connect(os.fspath(path))
         except OSError as error:
             self._socket.close()
@@ -54,18 +54,21 @@ class Stream:
 
     @property
     def is_ours(self) -> bool:
-        """False in a child after a fork: the parent goes on using the socket."""
+        """Whether this process opened the connection. A forked child must leave it to the parent."""
         return self._pid == os.getpid()
 
     @property
     def is_open(self) -> bool:
-        """False once the raftnode is known to be gone: asked before a request is sent, so that a
-        proposal to a node that was restarted meanwhile leaves no doubt."""
-        # Nothing is owed to us now, so whatever is there is the end, or a parting word.
+        """Whether the raftnode still seems to be there.
+
+        The client checks this before it sends a proposal. Otherwise the first proposal after a
+        restart of the node would count as possibly accepted.
+        """
+        # No answer is due, so anything readable is the end of the stream or a last refusal.
         return not self._poll.poll(0)
 
     def close(self) -> None:
-        """Close this process' end."""
+        """Close this process's end of the connection."""
         self._socket.close()
 
     def ask(self, request: worker_pb2.Request, deadline: float) -> worker_pb2.Answer:
@@ -74,15 +77,15 @@ class Stream:
         request.sequence = self._sequence
         data = request.SerializeToString()
         try:
-            self._wait_until(deadline)
+            self._set_timeout(deadline)
             self._socket.sendall(len(data).to_bytes(HEADER_BYTES, "big") + data)
         except TimeoutError as error:
-            _raise_unless_sockets(error)
+            _reraise_if_from_signal(error)
             raise ConnectionLost(
                 "the raftnode does not take the request", timed_out=True
             ) from error
         except OSError as error:
-            # A refusal may have come before the node closed; it says more than a broken pipe.
+            # The node may have sent a refusal before it closed, which says more than this error.
             return self._parting_answer(error)
         while True:
             answer = self._receive(deadline)
@@ -100,7 +103,8 @@ class Stream:
         if not buffer:
             data = self._read(RECEIVE_BYTES, deadline)
             if int.from_bytes(data[:HEADER_BYTES], "big") == len(data) - HEADER_BYTES:
-                return _answer(data[HEADER_BYTES:])  # the usual case: one answer, whole
+                # The usual case is exactly one whole answer.
+                return _parse_answer(data[HEADER_BYTES:])
             buffer += data
         size = -1
         while True:
@@ -111,15 +115,15 @@ class Stream:
             if 0 <= size <= len(buffer) - HEADER_BYTES:
                 frame = bytes(buffer[HEADER_BYTES : HEADER_BYTES + size])
                 del buffer[: HEADER_BYTES + size]
-                return _answer(frame)
+                return _parse_answer(frame)
             buffer += self._read(max(RECEIVE_BYTES, min(size, 1024 * 1024)), deadline)
 
     def _read(self, count: int, deadline: float) -> bytes:
         try:
-            self._wait_until(deadline)
+            self._set_timeout(deadline)
             data = self._socket.recv(count)
         except TimeoutError as error:
-            _raise_unless_sockets(error)
+            _reraise_if_from_signal(error)
             raise ConnectionLost("the raftnode did not answer in time", timed_out=True) from error
         except OSError as error:
             raise ConnectionLost(str(error)) from error
@@ -127,22 +131,25 @@ class Stream:
             raise ConnectionLost("the raftnode closed the connection")
         return data
 
-    def _wait_until(self, deadline: float) -> None:
-        """Have the socket's next call time out at the deadline, or a step later."""
-        # Never zero, which would mean a socket that does not block at all.
+    def _set_timeout(self, deadline: float) -> None:
+        """Make the next socket call time out at the deadline, or at most one step later."""
+        # A timeout of zero would make the socket non-blocking.
         steps = max(int((deadline - time.monotonic()) / TIMEOUT_STEP_S) + 1, 1)
         if steps != self._timeout_steps:
             self._timeout_steps = steps
             self._socket.settimeout(steps * TIMEOUT_STEP_S)
 
 
-def _raise_unless_sockets(error: TimeoutError) -> None:
-    """A signal handler that sets a time limit raises the same class, with another text."""
+def _reraise_if_from_signal(error: TimeoutError) -> None:
+    """Raise the error again if it came from a signal handler and not from the socket.
+
+    A handler that enforces a time limit may raise `TimeoutError` too, but with another text.
+    """
     if error.args != ("timed out",):
         raise error
 
 
-def _answer(frame: bytes) -> worker_pb2.Answer:
+def _parse_answer(frame: bytes) -> worker_pb2.Answer:
     try:
         return worker_pb2.Answer.FromString(frame)
     except DecodeError as error:

@@ -1,4 +1,4 @@
-"""A proposal of which it was not known in time whether it was made: what a token says."""
+"""The token of a `CommitUncertain`, which identifies a proposal whose outcome is unknown."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ _TOKEN = re.compile(r"([0-9a-f]+)-([0-9]+)-([0-9a-f]*)-(.+)", re.DOTALL)
 
 
 class Uncertain(NamedTuple):
-    """Enough to ask for a proposal's outcome on any machine of the cluster."""
+    """All that any machine of the cluster needs to look up a proposal's outcome."""
 
     alias: str
     proposal_id: bytes
     expires_at_ms: int
     cluster_id: bytes = b""
-    """Empty where it is not known, as in tests."""
+    """The id of the cluster, or empty if it is unknown."""
 
     def __str__(self) -> str:
         cluster = self.cluster_id.hex()
@@ -23,7 +23,7 @@ class Uncertain(NamedTuple):
 
     @classmethod
     def parse(cls, token: str) -> Uncertain:
-        """What `str()` gave; `ValueError` for anything else."""
+        """Parse a token that `str()` has produced, or raise `ValueError`."""
         match = _TOKEN.fullmatch(token) if isinstance(token, str) else None
         if match is None:
             raise ValueError(f"{token!r} is not the token of a CommitUncertain.")

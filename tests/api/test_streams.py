@@ -243,7 +243,9 @@ def test_what_a_node_has_of_its_cluster_is_told_when_it_changes() -> None:
             await await_until(lambda: n2.group.items, "the items")
             n1.forming.has_formed(b"X" * 16, dict(n1.forming.nodes))
             n1.transport.send("n2", HEARTBEAT)
-            await await_until(lambda: n2.forming._told == b"X" * 16, "news of the cluster")
+            await await_until(
+                lambda: n2.forming._reported_cluster == b"X" * 16, "news of the cluster"
+            )
             assert len(n2.group.items) == 2
             assert not n1.group.cut_off
 

@@ -308,7 +308,9 @@ class Late(list):
     def __bool__(self) -> bool:
         if not self.looked:
             self.looked = True
-            self.applying.runner._given = 2  # the thread is not idle yet, as far as the loop knows
+            self.applying.runner._queued_index = (
+                2  # the thread is not idle yet, as far as the loop knows
+            )
             self.applying.put(2)
             wait_until(lambda: len(self), "the second")
             wait_until(lambda: self.applying.loop.posted, "its post")

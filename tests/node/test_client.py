@@ -12,8 +12,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.client import pool as idle
-from raftdjango.client.socket import Doubt, SocketClient
+from raftdjango.client import pool
+from raftdjango.client.socket import SocketClient, UnknownOutcome
 from raftdjango.entries import Barrier, VerdictKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.worker_socket import frames
@@ -100,10 +100,10 @@ def test_doubt_is_told_without_what_only_one_node_knows(cluster):
     refusal = worker_pb2.Refusal(
         reason=worker_pb2.Refusal.UNAVAILABLE, message="Nothing was written: no leader is known."
     )
-    with pytest.raises(Doubt, match=r"^no leader is known\.$"):
-        cluster.client("n1")._refused(refusal, doubtful=True)
+    with pytest.raises(UnknownOutcome, match=r"^no leader is known\.$"):
+        cluster.client("n1")._handle_refusal(refusal, maybe_taken=True)
     with pytest.raises(ClusterUnavailable, match="Nothing was written"):
-        cluster.client("n1")._refused(refusal, doubtful=False)
+        cluster.client("n1")._handle_refusal(refusal, maybe_taken=False)
 
 
 def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
@@ -130,7 +130,7 @@ def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster):
 def test_a_proposal_that_the_node_fails_to_check_is_sent_again(cluster):
     client = cluster.client("n1")
     proposal = command(insert(make_table(client), 1, "once"), client=client)
-    with mock.patch.object(frames, "_wrong", side_effect=[MemoryError, ""]):
+    with mock.patch.object(frames, "_find_fault", side_effect=[MemoryError, ""]):
         assert client.propose(*proposal, timeout_s=5).verdict.kind is VerdictKind.APPLIED
     assert cluster.rows("n1") == [(1, "once")]
 
@@ -193,7 +193,7 @@ def test_the_time_of_a_node_that_has_not_heard_a_leader_yet_is_not_counted_on(po
             assert client.cluster_time_ms() > leaders_ms - 500
         finally:
             client.close()
-            idle.close_all()
+            pool.close_all()
 
 
 def test_status_is_json_over_the_channel(cluster):

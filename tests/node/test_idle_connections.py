@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.client import pool as idle
-from raftdjango.client import proposal_ids
+from raftdjango.client import pool, proposal_ids
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import LEVEL, VerdictKind
 from raftdjango.exceptions import ClusterUnavailable
@@ -27,7 +26,7 @@ def cluster():
         cluster.start()
         cluster.leader()
         yield cluster
-        idle.close_all()
+        pool.close_all()
 
 
 def pooled(cluster, database="n1"):
@@ -101,7 +100,7 @@ def test_a_connection_of_the_parent_or_of_long_ago_is_closed(cluster, monkeypatc
     if why == "forked":
         stream._pid = -1  # as a child sees it
     else:
-        monkeypatch.setattr(idle, "IDLE_S_MAX", 0)
+        monkeypatch.setattr(pool, "IDLE_S_MAX", 0)
     client = used(cluster)
     assert client._stream is not stream
     wait_for_connections(cluster, 1)
@@ -109,6 +108,6 @@ def test_a_connection_of_the_parent_or_of_long_ago_is_closed(cluster, monkeypatc
 
 
 def test_only_so_many_are_kept(cluster):
-    for client in [used(cluster) for _ in range(idle.STREAMS_MAX + 3)]:
+    for client in [used(cluster) for _ in range(pool.STREAMS_MAX + 3)]:
         client.close()
-    wait_for_connections(cluster, idle.STREAMS_MAX)
+    wait_for_connections(cluster, pool.STREAMS_MAX)

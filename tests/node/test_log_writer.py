@@ -244,7 +244,7 @@ def test_a_ticket_that_comes_while_one_is_told_is_told_too(logged):
     logged.store.gate.set()
     logged.occupy()
     wait_until(lambda: logged.loop.posted, "the first ticket")
-    logged.writer._given = 2  # not heard of yet, so that the next goes to the thread, too
+    logged.writer._queued_ticket = 2  # not heard of yet, so that the next goes to the thread, too
 
     def more(ticket: int) -> None:
         logged.tickets.append(ticket)

@@ -1,1 +1,1 @@
-"""How a cluster comes to be."""
+"""The bootstrap, in which the first nodes form a cluster and give it an id."""

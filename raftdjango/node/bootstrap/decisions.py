@@ -1,22 +1,24 @@
-"""How a cluster comes to be, and which nodes belong to it.  Decisions only: no sockets, one small file.
+"""Decides how a cluster gets its id, and which nodes belong to it. It uses no sockets.
 
-Until a cluster has an id, the digest of group and sorted `NODES` says which cluster a message is
-about.  The first leader writes a random id as an entry; a node *has* the id once it has applied
-that entry.  Three mistakes must be impossible:
+Until the cluster has an id, it is identified by a digest of the group's name and the sorted
+`NODES`. The first leader appends an entry with a random id, and a node *has* the id once it has
+applied that entry. Three accidents must be impossible:
 
-* Two lists form two clusters that share nodes: other digests are refused, naming both lists.
-* A wiped node votes twice: each data directory's random incarnation travels with every message, is
-  remembered at first contact, and is bound in the log by the leader.
-* Wiped nodes form a second cluster beside the first: a node that has an id answers no
-  bootstrap vote, and a node that has been told of an id by a member no longer takes part in
-  forming one.  (A majority wiped at once, with every survivor unreachable, cannot know; the
-  survivors will refuse it by name.)
+* Two different lists of `NODES` form two clusters that share nodes. So a node refuses a peer with
+  another digest, and names both lists in the error.
+* A node whose disk was wiped votes twice. So each data directory has a random *incarnation*, which
+  travels with every message. Peers store it at first contact, and the leader *binds* it to the
+  member with a log entry.
+* Wiped nodes form a second cluster beside the first. So a node that has an id does not vote for a
+  node that has none, and a node that has heard of an id from a member no longer tries to form a
+  cluster. (If a majority is wiped at once and no survivor is reachable, it cannot know. The
+  survivors will refuse these nodes.)
 
-A late third node has no id either and must still be let in.  It may *answer* members of the formed
-cluster (its votes and acknowledgements are as good as any, since its incarnation is not known to
-have given others) but may not lead: it is told the id through the log.  A node whose log holds the
-id's entry, not applied yet, may lead too: otherwise it could be the one node with the newest log
-and never be elected.
+A first member that starts late has no id either, and must still be admitted. It may *answer* the
+members of the cluster: its votes and acknowledgements are valid, because no other incarnation is
+known to have given any in its name. But it may not lead, and it learns the id from the log. A node
+whose log holds the entry with the id may lead even before it has applied that entry. Otherwise the
+only node with the newest log might never be elected.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-LEADING = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNow)
-"""What only a member of the same cluster may say; the others are answers."""
+LEADERSHIP_MESSAGES = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNow)
+"""The messages of a candidate or leader. Only a node that has the cluster's id may send them."""
 
 JOIN_AGAIN = (
     "To have this machine join as a new member, move its DATA_DIR and database file away and start it "
@@ -51,14 +53,14 @@ JOIN_AGAIN = (
 )
 
 NO_MEMBER = frozenset({"not_a_member", "other_incarnation"})
-"""Codes by which a member refuses a machine that is none, or none any more."""
+"""The codes with which a member refuses a machine that is not, or no longer, a member."""
 
 Nodes = tuple[tuple[str, str], ...]
-"""(name, URL), sorted."""
+"""A list of nodes, as sorted pairs of name and URL."""
 
 
 class PeerRefused(Exception):
-    """A genuine message of a node that may not take part; says why and what to do."""
+    """A peer has signed correctly but may not take part. `detail` says why, and what to do."""
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(detail)
@@ -67,13 +69,13 @@ class PeerRefused(Exception):
 
 
 def sorted_nodes(nodes: Mapping[str, str] | Iterable[tuple[str, str]]) -> Nodes:
-    """Canonical form of a configuration: sorted, URLs without a trailing slash."""
+    """Return a list of nodes in canonical form: sorted, and without trailing slashes."""
     pairs = nodes.items() if hasattr(nodes, "items") else nodes
     return tuple(sorted((node_id, url.rstrip("/")) for node_id, url in pairs))
 
 
 def forming_digest(group: str, nodes: Nodes) -> bytes:
-    """16 bytes that are equal on nodes that would form the same cluster."""
+    """Return 16 bytes that are equal on all nodes that would form the same cluster."""
     text = json.dumps(["raftdjango forming 1", group, nodes], separators=(",", ":"))
     return hashlib.blake2b(text.encode(), digest_size=16).digest()
 
@@ -87,12 +89,12 @@ def configured_identity(
 
 
 def removed(node_id: str) -> str:
-    """What a node that was removed is told."""
+    """Return the error message for a node that was removed from the cluster."""
     return f"Node {node_id!r} was removed from the cluster. {JOIN_AGAIN}"
 
 
 def _other_incarnation(node_id: str) -> str:
-    """What a machine is told that has the name of a member and another data directory."""
+    """Return the error message for a machine with a member's name but another data directory."""
     return (
         f"Node {node_id!r} has another DATA_DIR than it had as a member, so the members do not let it in. If "
         f"its disk was lost, run on another machine: manage.py raftctl replace {node_id}. If the former "
@@ -101,16 +103,16 @@ def _other_incarnation(node_id: str) -> str:
 
 
 def describe(nodes: Nodes) -> str:
-    """A configuration for an error message."""
+    """Format a list of nodes for an error message."""
     return "{" + ", ".join(f"{node_id}: {url}" for node_id, url in nodes) + "}"
 
 
 class Forming:
-    """What one node knows of its group's identity and members.  Used on the loop only.
+    """One node's knowledge of its cluster's id and members. It is used on the event loop only.
 
-    The node calls `has_formed`, `has_logged` and `has_members` as it learns; the transport asks
-    `admit` (whole peers) and `lets_in` / `lets_out` (single messages).  Peers go by their names, one
-    machine each; what the consensus calls them is in `members`.
+    The node reports what it learns through `set_cluster`, `set_logged_cluster` and `set_members`.
+    The transport calls `admit` for each peer, and `lets_in` and `lets_out` for each message. Peers
+    are identified by their machines' names, and `members` has the id under which Raft knows each.
     """
 
     def __init__(
@@ -122,32 +124,34 @@ class Forming:
         *,
         memory: Path | None = None,
     ) -> None:
-        """`memory`: file that keeps first contacts over restarts."""
+        """`memory` is the file that keeps what the node learns at first contacts across restarts."""
         self.group = group
         self.nodes = sorted_nodes(nodes)
         self.rows = {name: MemberRow(name, url) for name, url in self.nodes}
-        """All that the table of members holds, or would after the forming."""
+        """The rows of the table of members by member id. Before the bootstrap, those of `NODES`."""
         self.members = dict(self.rows)
-        """The members by name: of several rows of one machine that of the one that came last."""
+        """The members by name. If a machine has several rows, this has the newest."""
         self.rows_index = 0
-        """The entry as of which they are known."""
+        """The log index as of which `rows` is known."""
         self.identity = configured_identity(group, node_id, nodes, incarnation)
-        """Sent with every message; replaced as a whole, so threads may read it."""
+        """The identity that this node sends to peers. It is immutable, so threads may read it."""
         self.revision = 0
-        """Rises whenever an answer of `admit` could change."""
+        """A counter that increases whenever the result of `admit` could change."""
         self._new_id = os.urandom(16)
-        """Of the cluster, if this node is its first leader."""
-        self._seen: dict[str, bytes] = {}
-        self._told = b""
-        self._is_outside = False
-        """Whether members of a cluster were met that formed from another list."""
-        self._memory = memory
-        self._recall()
+        """The id that the cluster gets if this node is its first leader."""
+        self._incarnations: dict[str, bytes] = {}
+        """The incarnation that each peer had at first contact."""
+        self._reported_cluster = b""
+        """The cluster id that a member has reported while this node had none."""
+        self._met_other_cluster = False
+        """Whether this node has met members of a cluster that was formed from other `NODES`."""
+        self._state_file = memory
+        self._load()
 
     # -- what the node learns ------------------------------------------------------------------
 
     def has_formed(self, cluster_id: bytes, nodes: Mapping[str, str] | Nodes) -> None:
-        """The database names its cluster (read at start, or `FormCluster` was just applied)."""
+        """Record the cluster id in the database, at the start or after applying `FormCluster`."""
         formed = sorted_nodes(nodes)
         if {name for name, _ in formed} != {name for name, _ in self.nodes}:
             logger.warning(
@@ -166,12 +170,15 @@ class Forming:
         )
 
     def has_logged(self, cluster_id: bytes) -> None:
-        """The first `FormCluster` of this node's log, applied or not; empty: it holds none."""
+        """Record the id of the first `FormCluster` in this node's log. Empty means there is none."""
         if not self.identity.cluster and self.identity.logged != cluster_id:
             self.identity = replace(self.identity, logged=cluster_id)
 
     def has_members(self, rows: Iterable[MemberRow], index: int = 0) -> None:
-        """The table of members as of this entry: from the database, or from a peer that is further."""
+        """Record the table of members as of a log index, unless a newer one is known.
+
+        The table comes from the local database, or from a peer that has applied more.
+        """
         if index < self.rows_index:
             return
         self.rows_index = index
@@ -188,13 +195,13 @@ class Forming:
 
     @property
     def is_left_out(self) -> bool:
-        """Whether there is a cluster, and this node does not belong to it, or not yet."""
-        is_told = self._is_outside or bool(self._told)
-        return is_told and not self.identity.cluster and not self.identity.logged
+        """Whether a cluster exists to which this node does not belong, or not yet."""
+        cluster_exists = self._met_other_cluster or bool(self._reported_cluster)
+        return cluster_exists and not self.identity.cluster and not self.identity.logged
 
     @property
     def left_out(self) -> str:
-        """What to tell then."""
+        """The message for the operator while `is_left_out` is true."""
         name = self.identity.node_id
         return (
             f"node {name!r} is not in the cluster that the others have formed, and waits to be let in. On "
@@ -203,21 +210,21 @@ class Forming:
         )
 
     def addresses(self, name: str) -> tuple[str, ...]:
-        """Where a member may be called: as it said itself, and as this node's settings have it."""
-        said = self.members[name].url
-        return tuple(dict.fromkeys([said, dict(self.nodes).get(name, said)]))
+        """Return a member's URLs: the one in the table of members, then the one in `NODES`."""
+        stored = self.members[name].url
+        return tuple(dict.fromkeys([stored, dict(self.nodes).get(name, stored)]))
 
     # -- what the leader proposes --------------------------------------------------------------
 
     def form_command(self) -> FormCluster | None:
-        """For a leader of a group without an id: the command that gives it one."""
+        """Return the command that gives the cluster an id, or None if the log already has one."""
         if self.identity.cluster or self.identity.logged:
             return None
         return FormCluster(cluster_id=self._new_id, group=self.group, nodes=self.nodes)
 
     def unbound(self) -> list[tuple[str, bytes]]:
-        """Incarnations of members, this node included, that the log does not bind yet."""
-        known = {**self._seen, self.identity.node_id: self.identity.incarnation}
+        """Return the name and incarnation of each known member that the log does not bind yet."""
+        known = {**self._incarnations, self.identity.node_id: self.identity.incarnation}
         return sorted(
             (node_id, incarnation)
             for node_id, incarnation in known.items()
@@ -226,7 +233,7 @@ class Forming:
 
     @property
     def evicted(self) -> str:
-        """Why this very node may not take part any more; empty where it may."""
+        """The reason why this node may no longer take part, or an empty string if it may."""
         me = self.identity
         if me.node_id not in self.members:
             return self.removed
@@ -237,13 +244,13 @@ class Forming:
 
     @property
     def removed(self) -> str:
-        """What to tell when this node was removed."""
+        """The error message for when this node was removed from the cluster."""
         return removed(self.identity.node_id)
 
     # -- what the transport asks ---------------------------------------------------------------
 
     def admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes] = tuple) -> None:
-        """Raise `PeerRefused` unless `peer` may take part; remember it at first contact."""
+        """Raise `PeerRefused` unless `peer` may take part. Store its incarnation at first contact."""
         me = self.identity
         if me.cluster and peer.cluster and me.cluster != peer.cluster:
             raise PeerRefused(
@@ -254,30 +261,30 @@ class Forming:
             )
         member = self.members.get(peer.node_id)
         if me.cluster and member is None:
-            raise self._stranger(peer)
+            raise self._not_a_member(peer)
         if member is not None and member.incarnation not in (b"", peer.incarnation):
             raise PeerRefused("other_incarnation", _other_incarnation(peer.node_id))
         if peer.forming != me.forming and not (me.cluster and peer.cluster):
-            self._is_outside = self._is_outside or bool(peer.cluster)
+            self._met_other_cluster = self._met_other_cluster or bool(peer.cluster)
             if self.is_left_out:
                 raise PeerRefused(
                     "different_nodes",
                     f"This {self.left_out}. If it is one of the first members, give it their RAFTDJANGO['NODES'].",
                 )
-            told = peer_nodes()
-            theirs = describe(told) if told else "another list"
+            their_nodes = peer_nodes()
+            theirs = describe(their_nodes) if their_nodes else "another list"
             raise PeerRefused(
                 "different_nodes",
-                f"Node {me.node_id!r} has RAFTDJANGO['NODES'] = {self._described} "
+                f"Node {me.node_id!r} has RAFTDJANGO['NODES'] = {self._described_members} "
                 f"for group {self.group!r}, node {peer.node_id!r} has {theirs}. "
                 "Make them equal on every node.",
             )
         if member is None:
-            raise self._stranger(peer)
+            raise self._not_a_member(peer)
         self._check_incarnation(peer)
-        self._check_told(peer)
+        self._check_reported_cluster(peer)
 
-    def _stranger(self, peer: PeerIdentity) -> PeerRefused:
+    def _not_a_member(self, peer: PeerIdentity) -> PeerRefused:
         is_expected = any(
             row.role is MemberRole.EXPECTED and member_name(row.node_id) == peer.node_id
             for row in self.rows.values()
@@ -285,7 +292,7 @@ class Forming:
         return PeerRefused(
             "not_a_member",
             f"Node {peer.node_id!r} is not a member of group {self.group!r} as node "
-            f"{self.identity.node_id!r} knows it: {self._described}. "
+            f"{self.identity.node_id!r} knows it: {self._described_members}. "
             + (
                 "It is expected, and joins by itself."
                 if is_expected
@@ -294,72 +301,78 @@ class Forming:
         )
 
     @property
-    def _described(self) -> str:
+    def _described_members(self) -> str:
         return describe(tuple((name, row.url) for name, row in sorted(self.members.items())))
 
     def _check_incarnation(self, peer: PeerIdentity) -> None:
-        known = self.members[peer.node_id].incarnation or self._seen.get(peer.node_id)
+        known = self.members[peer.node_id].incarnation or self._incarnations.get(peer.node_id)
         if known is None:
-            self._seen[peer.node_id] = peer.incarnation
-            self._remember()
+            self._incarnations[peer.node_id] = peer.incarnation
+            self._save()
         elif known != peer.incarnation:
             raise PeerRefused("other_incarnation", _other_incarnation(peer.node_id))
 
-    def _check_told(self, peer: PeerIdentity) -> None:
+    def _check_reported_cluster(self, peer: PeerIdentity) -> None:
         if self.identity.cluster or not peer.cluster:
             return
-        if self._told and self._told != peer.cluster:
+        if self._reported_cluster and self._reported_cluster != peer.cluster:
             raise PeerRefused(
                 "wrong_cluster",
                 f"Node {self.identity.node_id!r} was told that it belongs to cluster "
-                f"{self._told.hex()}, but node {peer.node_id!r} belongs to {peer.cluster.hex()}.",
+                f"{self._reported_cluster.hex()}, but node {peer.node_id!r} belongs to {peer.cluster.hex()}.",
             )
-        if not self._told:
+        if not self._reported_cluster:
             logger.info(
                 "Group %r: node %s says that cluster %s exists; waiting to be let in.",
                 self.group,
                 peer.node_id,
                 peer.cluster.hex(),
             )
-            self._told = peer.cluster
+            self._reported_cluster = peer.cluster
             self.revision += 1
-            self._remember()
+            self._save()
 
     def lets_in(self, peer: PeerIdentity, message: Message) -> bool:
-        """Whether a message of an admitted peer may reach the core."""
-        cluster = self.identity.cluster or self._told
-        if not cluster or not isinstance(message, LEADING):
+        """Return whether a message from an admitted peer may reach the core."""
+        cluster = self.identity.cluster or self._reported_cluster
+        if not cluster or not isinstance(message, LEADERSHIP_MESSAGES):
             return True
         return cluster in (peer.cluster, peer.logged)
 
     def lets_out(self, message: Message) -> bool:
-        """Whether this node may say this: not once it knows of a cluster that it does not hold."""
+        """Return whether this node may send a message.
+
+        A node that has heard of a cluster whose id it lacks must not campaign or lead.
+        """
         me = self.identity
-        if me.cluster or not self._told or me.logged == self._told:
+        if me.cluster or not self._reported_cluster or me.logged == self._reported_cluster:
             return True
-        return not isinstance(message, LEADING)
+        return not isinstance(message, LEADERSHIP_MESSAGES)
 
     # -- first contacts, kept over restarts ----------------------------------------------------
 
-    def _recall(self) -> None:
-        if self._memory is None or not self._memory.exists():
+    def _load(self) -> None:
+        if self._state_file is None or not self._state_file.exists():
             return
-        fields = json.loads(self._memory.read_text(encoding="utf-8"))
-        self._seen = {name: bytes.fromhex(value) for name, value in fields["seen"].items()}
-        self._told = bytes.fromhex(fields["told"])
+        fields = json.loads(self._state_file.read_text(encoding="utf-8"))
+        self._incarnations = {name: bytes.fromhex(value) for name, value in fields["seen"].items()}
+        self._reported_cluster = bytes.fromhex(fields["told"])
 
-    def _remember(self) -> None:
-        """Durable before the first answer: a few times in a node's life, so the loop may wait."""
-        if self._memory is None:
+    def _save(self) -> None:
+        """Store the first contacts durably, before this node answers the peer.
+
+        This blocks the event loop, but happens only a few times in a node's life.
+        """
+        if self._state_file is None:
             return
         fields = {
-            "seen": {name: value.hex() for name, value in self._seen.items()},
-            "told": self._told.hex(),
+            "seen": {name: value.hex() for name, value in self._incarnations.items()},
+            "told": self._reported_cluster.hex(),
         }
-        temporary = self._memory.with_suffix(".new")
+        temporary = self._state_file.with_suffix(".new")
         with temporary.open("w", encoding="utf-8") as file:
             json.dump(fields, file, indent=1)
             file.flush()
             os.fsync(file.fileno())
-        temporary.replace(self._memory)
-        sync_folder(self._memory.parent)
+        temporary.replace(self._state_file)
+        sync_folder(self._state_file.parent)

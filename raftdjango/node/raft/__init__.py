@@ -1,1 +1,1 @@
-"""The loop around the core, and the threads that write its log and apply its entries."""
+"""Runs a group's Raft core: carries out its effects, writes its log and applies its entries."""

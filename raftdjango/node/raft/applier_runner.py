@@ -1,13 +1,13 @@
-"""Applies committed entries in batches, and tells the verdicts.
+"""Passes committed entries to the applier in batches, and reports their verdicts.
 
-A few light entries are applied on the event loop: waking a thread and being woken by it costs about
-as much as they do.  What is more than that, or would have to wait (another process has the
-database's write lock), the thread applies.  Only one of the two has entries at a time: so the
-connection is used by one thread at a time, and the order of the log is kept.
+The event loop applies a few small entries itself, because waking a thread and being woken by it
+costs about as much as applying them. A thread applies larger batches, and any that have to wait
+because another process holds SQLite's write lock. Only one of the two applies at a time, which
+keeps the order of the log and keeps the connection to one thread at a time.
 
-It never skips an entry.  What is not a verdict (a full disk, a damaged file) is the environment's
-fault: applying stops, the node says so, and only a group opened anew goes on: after a restart, or by
-itself once a full disk has room.
+No entry is ever skipped. If the environment fails, as with a full disk or a damaged file, applying
+stops and the node reports the fault. It resumes only when the group is reopened: after a restart,
+or automatically once a full disk has free space.
 """
 
 from __future__ import annotations
@@ -46,31 +46,34 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 THREAD_IN_A_ROW = 2
-"""Batches for the thread in between: with the first the checkpoint, with the second the sync by
-which SQLite begins its write-ahead log anew."""
+"""How many batches of every `APPLY_HERE_IN_A_ROW` always go to the thread.
+
+The first runs SQLite's checkpoint. The second takes the sync with which SQLite restarts its
+write-ahead log.
+"""
 
 
 @immutable
 class AppliedBatch:
-    """What one call of the applier came to."""
+    """The result of one call of the applier, and the database's state after it."""
 
     applied: list[Applied]
     last_index: int
     last_term: int
     cluster_id: bytes
-    """As the database has it now; empty before the cluster has formed."""
+    """The cluster id in the database. Empty before the bootstrap."""
     members: tuple[MemberRow, ...]
-    """As the database has them now; empty where the batch has not changed them."""
+    """The table of members if the batch has changed it. Otherwise empty."""
     schema_version: int = 0
-    """After it: the index of the last entry with statements."""
+    """The index of the last entry that contained SQL statements."""
     level: int = 1
-    """The cluster's, after it."""
+    """The cluster's level."""
     hand_over_to: str = ""
-    """See `Applier.hand_over_to`."""
+    """The member to which an entry of the batch wants leadership transferred, if any."""
 
 
 class ApplierRunner:
-    """Owns the applier of one group and its connection."""
+    """Runs the applier of one group, on the event loop or in a thread."""
 
     def __init__(
         self,
@@ -83,7 +86,7 @@ class ApplierRunner:
         name: str,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`members` is called in the thread that applies, the others on the loop."""
+        """`members` is called in the thread that applies. The other callbacks run on the loop."""
         self._applier = applier
         self._loop = loop
         self._members = members
@@ -93,103 +96,103 @@ class ApplierRunner:
         self._batches = THREAD_IN_A_ROW
         self._pace = Pace(APPLY_HERE_S)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
-        self._rest: deque[Entry] = deque()
-        """Taken from the queue and not yet applied; the thread's own."""
+        self._backlog: deque[Entry] = deque()
+        """The entries that the thread has dequeued and not applied yet. Only the thread uses it."""
         self._done: deque[AppliedBatch] = deque()
-        """Applied by the thread and not yet told; as long as the loop is behind, short of a batch or two."""
-        self._posted = False
-        self._given = 0
-        """The last index that the thread was given."""
-        self._heard = 0
-        """The last index of which the thread has told the loop."""
+        """The batches that the thread has applied and the event loop has not reported yet."""
+        self._is_delivery_posted = False
+        self._queued_index = 0
+        """The index of the last entry that was queued for the thread."""
+        self._reported_index = 0
+        """The index of the last entry whose result the event loop has received from the thread."""
         self._ended = False
-        """Stopped or failed: nothing more is begun."""
+        """Whether the runner has stopped or failed. It then begins no further batch."""
         self.winners = Winners()
         self._put_bytes = 0
         self._done_bytes = 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self.locked_since = 0.0
-        """Monotonic seconds since when another process keeps the write lock; 0: none does."""
+        """The monotonic time since which another process has held SQLite's write lock, or 0."""
 
     def start(self) -> None:
-        """Begin to apply."""
+        """Start the thread."""
         self._thread.start()
 
     def put(self, entries: Sequence[Entry]) -> None:
-        """Apply committed entries now, or have the thread apply them; called on the loop."""
+        """Apply committed entries now, or queue them for the thread. Call this on the loop."""
         if self._ended:
             return
         size = data_bytes(entries)
         self._put_bytes += size
-        if self._heard == self._given:  # The thread is idle, so the applier is the loop's.
+        if self._reported_index == self._queued_index:  # The thread is idle.
             number, self._batches = self._batches % APPLY_HERE_IN_A_ROW, self._batches + 1
             if (
                 number >= THREAD_IN_A_ROW
                 and self._pace.is_fast
                 and len(entries) <= APPLY_HERE_ENTRIES_MAX
                 and size <= APPLY_HERE_BYTES_MAX
-                and self._apply_here(entries)
+                and self._apply_on_loop(entries)
             ):
                 return
-        self._given = entries[-1].index
+        self._queued_index = entries[-1].index
         self._queue.put(entries)
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of entries put and not yet applied."""
+        """The size of the entries that were put and are not applied yet."""
         return self._put_bytes - self._done_bytes
 
     def stop(self) -> None:
-        """End after the batch under way; the rest stays in the log and is applied at start.
+        """Stop after the current batch. Call this on the event loop.
 
-        Called on the loop.
+        The remaining entries stay in the log, and are applied at the next start.
         """
         self._ended = True
         self._queue.put(())
 
     def join(self, timeout_s: float) -> bool:
-        """Wait for the end of a stop; False when the batch did not end in time."""
+        """Wait for the thread to end after `stop`. Return False if it did not end in time."""
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
     # -- on the loop ---------------------------------------------------------------------------
 
-    def _apply_here(self, batch: Sequence[Entry]) -> bool:
-        """False: it cannot be done at once, and nothing of it was."""
-        begun = self._now()
+    def _apply_on_loop(self, batch: Sequence[Entry]) -> bool:
+        """Try to apply a batch at once. Return False, with nothing applied, if the thread must."""
+        started_at = self._now()
         try:
             applied = self._applier.apply_at_once(log_entries(batch))
             if applied is None:
                 return False
-            done = self._account(batch, applied)
+            done = self._summarize(batch, applied)
         except BaseException as error:
             self._fail(error)
             return True
-        self._pace.took(self._now() - begun)
-        self._hand_out(done)
+        self._pace.took(self._now() - started_at)
+        self._report(done)
         return True
 
     def _deliver(self) -> None:
-        # Cleared first: a batch done from here on posts anew, and none is lost.
-        self._posted = False
+        # Clear the flag first, so that a batch that finishes from now on is posted again.
+        self._is_delivery_posted = False
         while self._done:
             done = self._done.popleft()
-            self._heard = done.last_index
-            self._hand_out(done)
+            self._reported_index = done.last_index
+            self._report(done)
 
-    def _hand_out(self, done: AppliedBatch) -> None:
+    def _report(self, done: AppliedBatch) -> None:
         try:
             self._on_applied(done)
         except Exception as error:
-            # A worker that was not told of it waits for it in vain, and so does the core.
+            # Workers and the core would wait in vain for this batch, so this is a fault.
             logger.exception("What was applied could not be told.")
             self._done.clear()
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
         self._ended = True
-        # Not pending any more: a leader that cannot apply goes on appending for the others.
+        # Nothing counts as pending now, so a leader that cannot apply still appends for the others.
         self._put_bytes = self._done_bytes
         self._on_fault(error)
 
@@ -198,40 +201,40 @@ class ApplierRunner:
     def _run(self) -> None:
         try:
             while not self._ended:
-                if batch := self._take():
+                if batch := self._next_batch():
                     self._apply(batch)
         except BaseException as error:
             self._post(self._fail, error)
 
-    def _take(self) -> list[Entry]:
-        """Everything pending up to the bounds of a batch; waits while there is nothing."""
-        rest = self._rest
-        if not rest:
-            rest.extend(self._queue.get())
-        self._take_more()
+    def _next_batch(self) -> list[Entry]:
+        """Return as many pending entries as fit into a batch. Wait if there are none."""
+        backlog = self._backlog
+        if not backlog:
+            backlog.extend(self._queue.get())
+        self._fill_backlog()
         batch: list[Entry] = []
         size = 0
-        while rest and len(batch) < APPLY_BATCH_ENTRIES_MAX and size < APPLY_BATCH_BYTES_MAX:
-            entry = rest.popleft()
+        while backlog and len(batch) < APPLY_BATCH_ENTRIES_MAX and size < APPLY_BATCH_BYTES_MAX:
+            entry = backlog.popleft()
             size += len(entry.data)
             batch.append(entry)
         return batch
 
-    def _take_more(self) -> None:
-        """What is queued already, up to a batch."""
+    def _fill_backlog(self) -> None:
+        """Move queued entries to the backlog without waiting, until it has enough for a batch."""
         with suppress(Empty):
-            while len(self._rest) < APPLY_BATCH_ENTRIES_MAX:
-                self._rest.extend(self._queue.get_nowait())
+            while len(self._backlog) < APPLY_BATCH_ENTRIES_MAX:
+                self._backlog.extend(self._queue.get_nowait())
 
     def _apply(self, batch: list[Entry]) -> None:
-        begun = self._now()
+        started_at = self._now()
         while batch:
             try:
                 applied = self._applier.apply_batch(log_entries(batch))
             except EnvironmentFault as fault:
                 count = len(fault.applied)
                 if count:
-                    self._tell(batch[:count], fault.applied)
+                    self._post_batch(batch[:count], fault.applied)
                 if not isinstance(fault, Locked):
                     raise
                 if self._ended:
@@ -239,27 +242,27 @@ class ApplierRunner:
                 self.locked_since = self.locked_since or time.monotonic()
                 batch = batch[count:]
                 continue
-            # The wait for a lock counts: the next may be as long.
-            self._pace.took(self._now() - begun)
-            self._tell(batch, applied)
+            # Time spent waiting for SQLite's lock counts, because the next batch may wait as long.
+            self._pace.took(self._now() - started_at)
+            self._post_batch(batch, applied)
             return
 
-    def _tell(self, batch: list[Entry], applied: list[Applied]) -> None:
+    def _post_batch(self, batch: list[Entry], applied: list[Applied]) -> None:
         self.locked_since = 0.0
-        self._done.append(self._account(batch, applied))
-        if not self._posted:
-            self._posted = True
+        self._done.append(self._summarize(batch, applied))
+        if not self._is_delivery_posted:
+            self._is_delivery_posted = True
             self._post(self._deliver)
 
     def _post(self, callback: Callable[..., None], *arguments: object) -> None:
         try:
             self._loop.call_soon_threadsafe(callback, *arguments)
-        except RuntimeError:  # the loop is closed: the node has stopped without waiting for us
+        except RuntimeError:  # The loop is closed: the node has stopped without waiting.
             return
 
     # -- on whichever has entries --------------------------------------------------------------
 
-    def _account(self, batch: Sequence[Entry], applied: list[Applied]) -> AppliedBatch:
+    def _summarize(self, batch: Sequence[Entry], applied: list[Applied]) -> AppliedBatch:
         self._done_bytes += data_bytes(batch)
         applier, last = self._applier, batch[-1]
         for entry, done in zip(batch, applied, strict=True):
@@ -291,7 +294,7 @@ def apply_log(applier: Applier, log: LogStore, last: int) -> None:
 
 
 def log_entries(entries: Iterable[Entry]) -> list[LogEntry]:
-    """As the applier takes them."""
+    """Convert entries of the Raft log to the applier's type."""
     command = EntryKind.COMMAND
     return [
         LogEntry(each.index, each.term, each.time_ms, each.data if each.kind is command else None)

@@ -1,13 +1,16 @@
-"""Lets the beginning of the log go, beside all other work.
+"""Discards the beginning of the Raft log, in the background.
 
-No copy of the database is made: the file itself stands for the entries before.  Two may still need
-an entry.  One is this node's own database, until it is synced behind it: SQLite's commits are not,
-since after a power cut the log replays what was lost.  The other is a member that does not have it in
-its own log; the leader knows, and tells (`leader_facts`).  For one that is away much is kept, but not
-without end: when it is back it takes a copy of the database (`copies`).
+Compaction makes no copy of the database, because the file itself stands for the discarded entries.
+An applied entry is kept while one of these needs it:
 
-What else the log once told is in the database, and with that in force: verdicts and proposal ids,
-members, cluster time; the core's membership goes into the log's new base.
+* This node's database, until it is synced past the entry. SQLite's commits are not synced, because
+  the log restores them after a power cut.
+* A member that lacks the entry in its own log. The leader knows that, and tells the other nodes
+  (`leader_facts.py`). For a member that is down, only so much is kept. If it misses more, it
+  fetches a copy of the database when it is back (`node/snapshots/`).
+
+Nothing else is lost with the entries. The database has the verdicts, proposal ids, members and
+cluster time, and the log's new base has the core's membership.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ logger = logging.getLogger("raftdjango.node")
 
 
 class Compaction:
-    """Of one group's log.  Lives on the loop; what waits for the disk runs in threads."""
+    """Compacts one group's log. It is used on the event loop, and syncs in threads."""
 
     def __init__(
         self,
@@ -44,9 +47,10 @@ class Compaction:
         touch: Callable[[], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """`sync_database` makes durable what the database shows; called in a thread.
+        """Take the callbacks for the database and the core.
 
-        `touch` has the core's effects carried out.
+        `sync_database` makes all applied entries durable, and is called in a thread. `touch`
+        schedules a step, which carries out the core's effects.
         """
         self._core = core
         self._store = store
@@ -55,65 +59,69 @@ class Compaction:
         self._on_failure = on_failure
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
-        self._covered = store.snapshot.index if store.snapshot is not None else 0
-        """The core knows the database to be durable up to here."""
-        self._held = 0
-        """No member needs entries up to here any more; learnt anew after a start."""
+        self._synced_index = store.snapshot.index if store.snapshot is not None else 0
+        """The index up to which the core knows the database to be durable."""
+        self._unneeded_index = 0
+        """No member needs the entries up to this index. A restarted node has to learn it again."""
 
     def lead(self, status: Status, led_ms: int) -> int:
-        """As the leader for so long, find out up to where no member needs the log; tell that to all."""
+        """On the leader, compute and return the index up to which no member needs the log.
+
+        `led_ms` is how long this node has been the leader.
+        """
         needed = status.commit_index
         for member in status.members:
             silent_ms = led_ms if member.last_contact_ms is None else member.last_contact_ms
             lacks = self._store.bytes_after(member.match_index)
-            # One that is there gets what it lacks, or it might need one copy after the other.
+            # For a member that is up, keep all it lacks. Otherwise it might need one copy of the
+            # database after another.
             if silent_ms < AWAY_MS or lacks < LOG_KEPT_BYTES:
                 needed = min(needed, member.match_index)
         self.hold(needed)
         return needed
 
     def hold(self, held: int) -> None:
-        """A leader has said so."""
-        self._held = max(self._held, held)
+        """Record the leader's report that no member needs the entries up to `held`."""
+        self._unneeded_index = max(self._unneeded_index, held)
 
-    def held_up_by(self, told: MemberFacts) -> list[str]:
-        """Members for which much of the log is kept; `told` is the leader's word on all."""
+    def held_up_by(self, facts: MemberFacts) -> list[str]:
+        """Return the members for whose sake much of the log is kept, by the leader's `facts`."""
         index = self._core.applied_index
-        kept = self._bytes_through(index) - self._bytes_through(self._through(index))
+        kept = self._bytes_through(index) - self._bytes_through(self._discardable_index(index))
         if kept < LOG_HELD_UP_BYTES:
             return []
-        return [member.id for member in told.members if member.match_index <= self._held]
+        return [member.id for member in facts.members if member.match_index <= self._unneeded_index]
 
     def look(self) -> None:
-        """Begin if it is worth it; called now and then, cheap when it is not."""
+        """Start a compaction if enough can be discarded. Call this periodically: it is cheap."""
         index = self._core.applied_index
         is_idle = self._task is None and not self._stopped
         if (
             is_idle
-            and index > self._covered
-            and self._bytes_through(self._through(index)) >= LOG_GOES_BYTES
+            and index > self._synced_index
+            and self._bytes_through(self._discardable_index(index)) >= LOG_GOES_BYTES
         ):
             self._begin(self._sync(index))
 
     def carry_out(self, effect: Compact) -> None:
-        """The core has let go of entries."""
+        """Delete from the disk the entries that the core has discarded."""
         if not self._stopped:
             self._begin(self._compact(effect))
 
     def end(self) -> None:
-        """Begin nothing more: the log keeps all behind the present applied index."""
+        """Start no further compaction, so that the log keeps all entries after the applied index."""
         self._stopped = True
 
     async def stop(self) -> None:
-        """End, and wait for what is under way."""
+        """Start no further compaction, and wait for the one that is running."""
         self.end()
         if self._task is not None:
             await asyncio.wait([self._task])
 
-    def _through(self, index: int) -> int:
-        # One less than that: to send the entry behind it, a leader must know the term of this one,
-        # and after a restart it knows no term of what is gone.
-        return min(index, self._held - 1)
+    def _discardable_index(self, index: int) -> int:
+        # Keep one more entry. A leader needs its term to send the entry after it, and after a
+        # restart it knows no term of a discarded entry.
+        return min(index, self._unneeded_index - 1)
 
     def _bytes_through(self, through: int) -> int:
         first = self._store.first_index
@@ -125,7 +133,7 @@ class Compaction:
         self._task = asyncio.get_running_loop().create_task(work)
 
     async def _sync(self, index: int) -> None:
-        """Make the database durable up to `index`.  Then the core forgets, and says what."""
+        """Sync the database up to `index`, then tell the core, which answers with `Compact`."""
         try:
             await asyncio.to_thread(self._sync_database)
         except OSError as error:
@@ -137,8 +145,8 @@ class Compaction:
             return
         meta = self._core.snapshot_meta(index)
         assert meta is not None, "a newer snapshot than any that was begun here"
-        self._core.snapshot_taken(meta, monotonic_ms(), through=self._through(index))
-        self._covered = index
+        self._core.snapshot_taken(meta, monotonic_ms(), through=self._discardable_index(index))
+        self._synced_index = index
         self._touch()
 
     async def _compact(self, effect: Compact) -> None:

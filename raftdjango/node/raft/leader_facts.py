@@ -1,8 +1,8 @@
-"""What a node knows of the other members by its leader's word.
+"""The leader's reports on all members, which let any node show the state of the cluster.
 
-Only a leader hears from all members.  About once a second it tells the others what it knows, so that
-people may ask any node.  What is lost is told anew.  Two things rest on it: which level the teller
-knows (`levels.py`), and which entries no member needs any more (`compaction.py`).
+Only the leader hears from every member. About once a second it sends the others what it knows, so a
+lost report does not matter. A report also carries the highest level that its sender supports
+(`node/levels.py`), and the index up to which no member needs the log (`compaction.py`).
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 
 def facts_of(status: Status) -> MemberFacts:
-    """What a leader knows of the members."""
+    """Build a report from the status of the leader's core."""
     facts = MemberFacts(
         term=status.term, last_index=status.last_index, level=LEVEL, write_lock=True
     )
     for member in status.members:
-        # Its own entries count before its disk has them: the leader does not lag.
+        # The leader's entries count before they are on its disk, so that it never shows a lag.
         me = member.id == status.node_id
         match_index = status.last_index if me else member.match_index
         facts.members.append(
@@ -39,7 +39,7 @@ def facts_of(status: Status) -> MemberFacts:
 
 
 def tell_members(status: Status, send: Callable[[str, MemberFacts], None], *, held: int) -> None:
-    """A leader tells all others, also that no member needs entries up to `held` any more."""
+    """Send the leader's report to all other members. None needs the entries up to `held`."""
     facts = facts_of(status)
     facts.held = held
     for member in status.members:
@@ -48,7 +48,7 @@ def tell_members(status: Status, send: Callable[[str, MemberFacts], None], *, he
 
 
 class LeaderFacts:
-    """The latest that a leader has told."""
+    """The latest report that this node has received from a leader."""
 
     def __init__(self) -> None:
         self._leader = ""
@@ -56,12 +56,15 @@ class LeaderFacts:
         self._heard_ms = 0
 
     def hear(self, leader: str, facts: MemberFacts, now_ms: int) -> None:
-        """`leader` says so; a deposed one's word may come late and does not count."""
+        """Store a report, unless it lists no members or comes late from a deposed leader."""
         if facts.members and facts.term >= self._facts.term:
             self._leader, self._facts, self._heard_ms = leader, facts, now_ms
 
     def under(self, status: Status, now_ms: int) -> tuple[MemberFacts, int] | None:
-        """What the present leader says, and how many milliseconds ago; its own word if this node leads."""
+        """Return the current leader's report and its age in milliseconds, or None without one.
+
+        If this node is the leader, build the report now.
+        """
         if status.leader == status.node_id:
             return facts_of(status), 0
         if (self._leader, self._facts.term) == (status.leader, status.term):

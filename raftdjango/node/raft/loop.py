@@ -1,8 +1,8 @@
-"""The consensus loop of one group: feeds the core and carries out its effects.
+"""Feeds the Raft core of one group with messages and time, and carries out its effects.
 
-The core is fed as things arrive.  Its effects are taken in one *step* after everything that was ready in that
-iteration of the event loop has been fed.  A step appends the proposals that are due, sends, writes the log and
-applies.
+Inputs go to the core as they arrive. At the end of that iteration of the event loop, one *step*
+handles all their effects together. A step appends the proposals that are due, sends messages,
+writes the log and applies committed entries, in that order.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ if TYPE_CHECKING:
     from raftcore.types import Entry
 
 HELD_SENDS_MAX = 65_536
-"""Messages that wait for the disk; the oldest are dropped, as a network might."""
+"""The most messages that may wait for the disk. The oldest are dropped, as a network might do."""
 
 
 def monotonic_ms() -> int:
-    """The core's time."""
+    """Return the monotonic time in milliseconds, which is the core's clock."""
     return time.monotonic_ns() // 1_000_000
 
 
 class Consensus:
-    """Owns the core of one group and its timer.  Lives on the loop."""
+    """Drives the core of one group, and owns its timer. It is used on the event loop only."""
 
     def __init__(
         self,
@@ -60,7 +60,12 @@ class Consensus:
         on_reads: Callable[[Sequence[ReadReady | ReadRefused]], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """`send` only queues, until `flush`.  `persist` and `apply` may do the work and report it at once."""
+        """Take the callbacks that carry out the core's effects.
+
+        `send` only queues a message until `flush` is called. `persist` and `apply` may finish at
+        once, and call `persisted` or `applied` before they return. `on_lacking` is called for a
+        member that needs entries which the log no longer has.
+        """
         self.core = core
         self._loop = loop
         self._persist = persist
@@ -80,29 +85,29 @@ class Consensus:
         self._timer_due = 0
         self.group_commit = GroupCommit(core, loop, on_due=self.touch)
         self._offered_index = core.applied_index
-        """The last entry that was given to the applier."""
-        self._reads = 0
-        """Without an outcome yet."""
+        """The index of the last entry that was passed to `apply`."""
+        self._open_reads = 0
+        """The number of reads that the core has not answered yet."""
 
     def start(self) -> None:
-        """Take the core's first effects and arm its timer."""
+        """Carry out the core's first effects, and set its timer."""
         self.touch()
 
     def stop(self) -> None:
-        """Feed and carry out nothing more."""
+        """Stop feeding the core and carrying out its effects."""
         self.stopped = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def touch(self) -> None:
-        """The core was fed: take its effects at the end of this iteration."""
+        """Schedule a step for the end of this iteration. Call this after any input to the core."""
         if not self._step_scheduled:
             self._step_scheduled = True
             self._loop.call_soon(self._step)
 
     def receive(self, message: Message) -> None:
-        """Feed a peer's message."""
+        """Pass a peer's message to the core."""
         if self.stopped:
             return
         try:
@@ -112,19 +117,19 @@ class Consensus:
         self.touch()
 
     def peer_gone(self, peer: str) -> None:
-        """A peer's process has ended, most likely."""
+        """Tell the core that a peer's process has most likely ended."""
         if not self.stopped:
             self.core.peer_gone(peer, monotonic_ms())
             self.touch()
 
     def hurry(self, peer: str) -> None:
-        """Workers of this peer wait for entries."""
+        """Tell the core to send this peer its entries at once, because its workers wait for them."""
         if not self.stopped:
             self.core.hurry(peer, monotonic_ms())
             self.touch()
 
     def persisted(self, ticket: int) -> None:
-        """Everything up to `ticket` is durable."""
+        """Tell the core that all log writes up to `ticket` are durable."""
         if self.stopped:
             return
         self._persisted = max(self._persisted, ticket)
@@ -132,7 +137,7 @@ class Consensus:
         counts_own_vote = core.role is Role.CANDIDATE
         try:
             if self._held_sends:
-                self._release()
+                self._release_sends()
             core.persisted(ticket, monotonic_ms())
         except Exception as error:
             self._fail(error)
@@ -140,20 +145,20 @@ class Consensus:
             self.touch()
 
     def applied(self, index: int) -> None:
-        """The database has all up to `index`."""
+        """Tell the core that the database has applied all entries up to `index`."""
         if self.stopped:
             return
         try:
             self.core.applied(index)
         except Exception as error:
             self._fail(error)
-        if self._reads or self.core.commit_index > self._offered_index:
+        if self._open_reads or self.core.commit_index > self._offered_index:
             self.touch()
 
     def read_index(self) -> int:
-        """Begin a read; `on_reads` is told what became of this number."""
+        """Start a ReadIndex request and return its number. `on_reads` receives the result."""
         number = self.core.read_index(monotonic_ms())
-        self._reads += 1
+        self._open_reads += 1
         self.touch()
         return number
 
@@ -166,11 +171,11 @@ class Consensus:
         try:
             self._carry_out(self.core.take_effects())
         except Exception as error:
-            # An effect that was not carried out is never given again.
+            # The core hands out each effect only once, so it cannot go on after losing one.
             self._fail(error)
 
     def _carry_out(self, effects: Sequence[Effect]) -> None:
-        """Messages first, so that peers work while this node waits for its disk."""
+        """Carry out effects. Messages go first, so that peers work while this node syncs."""
         work: list[Persist | Apply] = []
         others: list[Effect] = []
         for effect in effects:
@@ -178,7 +183,7 @@ class Consensus:
                 if effect.after <= self._persisted:
                     self._send(effect.to, effect.message)
                 else:
-                    self._hold(effect)
+                    self._hold_send(effect)
             elif type(effect) is Persist:
                 work.append(effect)
             elif type(effect) is Apply:
@@ -188,15 +193,15 @@ class Consensus:
                 others.append(effect)
         self._flush()
         if others:
-            self._tell(others)
-        self._arm()
+            self._dispatch(others)
+        self._set_timer()
         for effect in work:
             if isinstance(effect, Persist):
                 self._persist(effect)
             else:
                 self._apply(effect.entries)
 
-    def _tell(self, effects: Sequence[Effect]) -> None:
+    def _dispatch(self, effects: Sequence[Effect]) -> None:
         reads: list[ReadReady | ReadRefused] = []
         for effect in effects:
             if isinstance(effect, (ReadReady, ReadRefused)):
@@ -208,15 +213,15 @@ class Consensus:
             elif isinstance(effect, SendSnapshot):
                 self._on_lacking(effect)
         if reads:
-            self._reads -= len(reads)
+            self._open_reads -= len(reads)
             self._on_reads(reads)
 
-    def _hold(self, send: Send) -> None:
+    def _hold_send(self, send: Send) -> None:
         self._held_sends.append(send)
         if len(self._held_sends) > HELD_SENDS_MAX:
             self._held_sends.popleft()
 
-    def _release(self) -> None:
+    def _release_sends(self) -> None:
         sends, self._held_sends = self._held_sends, deque()
         for send in sends:
             if send.after <= self._persisted:
@@ -225,8 +230,8 @@ class Consensus:
                 self._held_sends.append(send)
         self._flush()
 
-    def _arm(self) -> None:
-        """Have the timer fire no later than the core wants; earlier is harmless and spares work."""
+    def _set_timer(self) -> None:
+        """Make the timer fire no later than the core wants. An earlier timer is simply kept."""
         due = self.core.next_timer()
         if due is None or (self._timer is not None and self._timer_due <= due):
             return
@@ -241,8 +246,8 @@ class Consensus:
         if self.stopped:
             return
         try:
-            # Early (the due time has moved since) or late (this process did not run) is the core's
-            # to tell.
+            # The core copes with a timer that is early, because the due time has moved, or late,
+            # because the process did not run.
             self.core.handle_timer(monotonic_ms())
         except Exception as error:
             self._fail(error)

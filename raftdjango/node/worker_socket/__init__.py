@@ -1,1 +1,1 @@
-"""The way from this machine's workers: framed protobuf over a Unix socket."""
+"""The worker socket: the Unix socket on which a raftnode serves this machine's workers."""

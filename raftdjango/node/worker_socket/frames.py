@@ -1,8 +1,7 @@
-"""From a frame's bytes to a request, its command apart.
+"""Parses a worker's frame into a request, and validates the command of a proposal.
 
-Here because a command of tens of megabytes takes many milliseconds to copy and to look at, each
-step of it without giving the interpreter away: large frames are parsed on a thread, step by step,
-so that heartbeats get in between.
+Copying or decoding a command of tens of megabytes holds the GIL for many milliseconds. So the
+server parses large frames in a thread, where the event loop can send heartbeats between the steps.
 """
 
 from __future__ import annotations
@@ -14,25 +13,25 @@ from raftdjango.wire import worker_pb2
 
 
 class Taken(NamedTuple):
-    """A request as it came.  Its command was copied out once; asking `request` would copy again."""
+    """A parsed request. Use `command`, because `request` copies the bytes on every access."""
 
     request: worker_pb2.Request
     command: bytes
-    """Of a proposal; else empty."""
-    wrong: str | None
-    """As `fault` says; None while the command has not been looked at."""
+    """The command of a proposal. Empty for other requests."""
+    known_fault: str | None
+    """The result of `fault`, or None if the command has not been validated yet."""
 
     def fault(self) -> str:
-        """Why the proposal cannot be taken; empty where it can, and for all else."""
-        if self.wrong is None:
-            return _wrong(self.request.propose.proposal_id, self.command)
-        return self.wrong
+        """Return why the proposal is invalid. Return an empty string for any valid request."""
+        if self.known_fault is None:
+            return _find_fault(self.request.propose.proposal_id, self.command)
+        return self.known_fault
 
 
 def take(frame: bytes) -> Taken:
-    """Parse a frame; raises `DecodeError`.
+    """Parse a frame, or raise `DecodeError`.
 
-    Its command is looked at later, with the others of its batch: one after the other they take less time.
+    The command is validated later, because that is faster for a whole batch in a row.
     """
     request = worker_pb2.Request.FromString(frame)
     if request.WhichOneof("body") != "propose":
@@ -41,20 +40,20 @@ def take(frame: bytes) -> Taken:
 
 
 def take_large(buffer: bytearray, start: int, end: int) -> Taken:
-    """As `take`, of a part of `buffer`, which is empty afterwards.  For a thread."""
+    """Parse and validate the frame in `buffer[start:end]`, and clear the buffer. For a thread."""
     with memoryview(buffer) as view:
         frame = bytes(view[start:end])
     buffer.clear()
-    taken = take(frame)
-    return taken._replace(wrong=taken.fault())
+    parsed = take(frame)
+    return parsed._replace(known_fault=parsed.fault())
 
 
-def _wrong(proposal_id: bytes, command: bytes) -> str:
-    """Why no node could apply these bytes; empty where all can.
+def _find_fault(proposal_id: bytes, command: bytes) -> str:
+    """Return why no node could apply the command, or an empty string if all can.
 
-    A committed entry that cannot be decoded stops every node, and none may skip it: such bytes must
-    not get into the log.  So all of the command is decoded, rows too, as the applier will do it
-    (which need not do a small one again, see `decode_command`).
+    A committed entry that cannot be decoded would stop every node, because none may skip it. So the
+    whole command is decoded here, rows included, as the applier will decode it. `decode_command`
+    caches small commands for the applier.
     """
     try:
         decoded = decode_command(command)

@@ -1,7 +1,7 @@
-"""The local channel: framed protobuf over a Unix socket, one connection per worker's client.
+"""The server of the worker socket, which exchanges framed protobuf messages with workers.
 
-Only framing and the life of connections; what requests mean is in `sessions.py`.  File permissions
-guard the socket: a user who may write the database file may write here.
+This module handles connections, frames and flow control. `sessions.py` handles the requests. File
+permissions protect the socket: a user who may write the database file may also connect.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from raftdjango.node.worker_socket.frames import take, take_large
 from raftdjango.wire import worker_pb2
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from raftdjango.node.worker_socket.frames import Taken
@@ -31,25 +32,27 @@ logger = logging.getLogger("raftdjango.node")
 
 HEADER_BYTES = 4
 SMALL_FRAME_BYTES = 256 * 1024
-"""Frames up to this size are not counted: the sockets' own buffers bound them."""
+"""Frames up to this size need no reservation of memory, because the socket buffers limit them."""
 LARGE_FRAME_BYTES = 32 * 1024
-"""Larger ones are parsed on a thread: thousands of rows fit into a frame, and each is looked at."""
+"""Larger frames are parsed in a thread, because they may have thousands of rows to validate."""
 
 
 class Session(Protocol):
-    """One connection's requests."""
+    """The handler of one connection's requests."""
 
-    def request(self, taken: Taken) -> None:
-        """Take a request; answers go through the connection given at the session's start."""
+    def request(self, parsed: Taken) -> None:
+        """Handle a request, and answer it through the session's connection."""
 
     def closed(self) -> None:
-        """The worker is gone; what it proposed goes on."""
+        """Handle the end of the connection. Proposals that the worker has made continue."""
 
 
 class Channel:
-    """The socket of one group and its connections."""
+    """The listening socket of one group. It limits the connections and their unfinished frames."""
 
-    def __init__(self, path: Path, *, command_bytes_max: int, session: SessionFactory) -> None:
+    def __init__(
+        self, path: Path, *, command_bytes_max: int, session: Callable[[Connection], Session]
+    ) -> None:
         self._path = path
         self._session = session
         self._server: asyncio.AbstractServer | None = None
@@ -63,7 +66,10 @@ class Channel:
         return len(self._connections)
 
     async def start(self) -> None:
-        """Listen.  The caller holds the data directory's lock, so a file that is there is stale."""
+        """Listen on the socket.
+
+        An existing socket file is stale, because the caller holds the data directory's lock.
+        """
         self.is_stopped = False
         self._path.unlink(missing_ok=True)
         loop = asyncio.get_running_loop()
@@ -73,7 +79,7 @@ class Channel:
         self._path.chmod(0o600)
 
     async def stop(self) -> None:
-        """Close every connection: clients come back to the node's successor and ask again."""
+        """Close every connection. The clients will repeat their requests to the next raftnode."""
         self.is_stopped = True
         if self._server is not None:
             self._server.close()
@@ -82,20 +88,23 @@ class Channel:
             connection.close()
 
     def open_session(self, connection: Connection) -> Session | None:
-        """Take a new connection, unless there are too many."""
+        """Return a session for a new connection, or None if there are too many connections."""
         if len(self._connections) >= CHANNEL_CONNECTIONS_MAX:
             return None
         self._connections.add(connection)
         return self._session(connection)
 
     def forget(self, connection: Connection) -> None:
-        """The connection is closed."""
+        """Forget a connection that has closed."""
         self._connections.discard(connection)
         with contextlib.suppress(ValueError):
             self._paused.remove(connection)
 
     def reserve(self, connection: Connection, size: int) -> bool:
-        """Count a large frame to come; False: the connection must pause until it is told to go on."""
+        """Reserve memory for a large frame, and return whether that succeeded.
+
+        If not, the connection must pause until its `retry_reservation` is called.
+        """
         if self._input_bytes and self._input_bytes + size > CHANNEL_INPUT_BYTES_MAX:
             self._paused.append(connection)
             return False
@@ -103,48 +112,42 @@ class Channel:
         return True
 
     def free(self, size: int) -> None:
-        """A large frame was taken, or its connection is gone."""
+        """Release a reservation, and let the paused connections try again."""
         self._input_bytes -= size
         paused, self._paused = self._paused, []
         for connection in paused:
-            connection.go_on()
-
-
-class SessionFactory(Protocol):
-    """Makes the session of a new connection."""
-
-    def __call__(self, connection: Connection) -> Session: ...
+            connection.retry_reservation()
 
 
 class Connection(asyncio.Protocol):
-    """One worker's connection: bytes to requests, answers to bytes."""
+    """One worker's connection. It turns bytes into requests, and answers into bytes."""
 
-    def __init__(self, channel: Channel) -> None:
-        self._channel = channel
+    def __init__(self, socket: Channel) -> None:
+        self._socket = socket
         self._transport: asyncio.Transport | None = None
         self._session: Session | None = None
         self._buffer = bytearray()
         self._reserved = 0
         self._parsing = False
-        self._waiting = False
-        """For room for a large frame."""
+        self._awaits_reservation = False
         self._answers_pile_up = False
         self._reading_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = sending_at_once(transport)
-        if self._channel.is_stopped:
-            # Accepted just before the stop.  The worker would go on asking a group that was given up.
+        if self._socket.is_stopped:
+            # The connection was accepted just before the stop. If it stayed open, the worker would
+            # keep sending requests to a stopped group.
             self.close()
             return
-        self._session = self._channel.open_session(self)
+        self._session = self._socket.open_session(self)
         if self._session is None:
             self.refuse(0, worker_pb2.Refusal.BUSY, "too many workers are connected to this node")
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        self._channel.forget(self)
+        self._socket.forget(self)
         self._release()
         if self._session is not None:
             self._session.closed()
@@ -152,30 +155,30 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         size = len(data) - HEADER_BYTES
-        small = not self._buffer and not self._is_held and 0 < size <= LARGE_FRAME_BYTES
+        small = not self._buffer and not self._is_blocked and 0 < size <= LARGE_FRAME_BYTES
         if small and int.from_bytes(data[:HEADER_BYTES], "big") == size:
-            self._frame(data[HEADER_BYTES:])  # the usual case: one frame, whole
+            self._handle_frame(data[HEADER_BYTES:])  # The usual case is exactly one whole frame.
             return
         self._buffer += data
-        self._frames()
+        self._process_buffer()
 
     def pause_writing(self) -> None:
-        """The worker does not take its answers: no more requests for now."""
+        """Stop reading requests, because the worker is not reading its answers."""
         self._answers_pile_up = True
-        self._look()
+        self._update_reading()
 
     def resume_writing(self) -> None:
-        """It has caught up."""
+        """Read requests again, because the worker has read its answers."""
         self._answers_pile_up = False
-        self._frames()
+        self._process_buffer()
 
-    def go_on(self) -> None:
-        """Other large frames are done: try again to begin with ours."""
-        self._waiting = False
-        self._frames()
+    def retry_reservation(self) -> None:
+        """Try again to reserve memory for a large frame, because another frame is done."""
+        self._awaits_reservation = False
+        self._process_buffer()
 
     def answer(self, answer: worker_pb2.Answer) -> None:
-        """Send one answer; dropped when the worker is gone."""
+        """Send an answer, or drop it if the worker is gone."""
         if self._transport is not None:
             data = answer.SerializeToString()
             self._transport.write(len(data).to_bytes(HEADER_BYTES, "big") + data)
@@ -188,12 +191,12 @@ class Connection(asyncio.Protocol):
         self.answer(answer)
 
     def malformed(self, sequence: int, message: str) -> None:
-        """Say so and close: what follows on a stream that went wrong cannot be trusted."""
+        """Refuse a malformed request, and close the connection, since the rest cannot be trusted."""
         self.refuse(sequence, worker_pb2.Refusal.MALFORMED, message)
         self.close()
 
     def close(self) -> None:
-        """Close once what was answered is sent."""
+        """Close the connection after the pending answers are sent."""
         if self._session is not None:
             self._session.closed()
             self._session = None
@@ -201,32 +204,32 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     @property
-    def _is_held(self) -> bool:
-        """Whether what comes has to wait."""
-        return self._parsing or self._waiting or self._answers_pile_up
+    def _is_blocked(self) -> bool:
+        """Whether further requests have to wait."""
+        return self._parsing or self._awaits_reservation or self._answers_pile_up
 
-    def _look(self) -> None:
-        """Read on, or no further: what is not read waits in the worker."""
+    def _update_reading(self) -> None:
+        """Pause or resume reading from the socket. Unread data waits on the worker's side."""
         transport = self._transport
         if transport is not None and not transport.is_closing():
-            if self._is_held and not self._reading_paused:
+            if self._is_blocked and not self._reading_paused:
                 self._reading_paused = True
                 transport.pause_reading()
-            elif not self._is_held and self._reading_paused:
+            elif not self._is_blocked and self._reading_paused:
                 self._reading_paused = False
                 transport.resume_reading()
 
-    def _frames(self) -> None:
-        """Take every whole frame that is there, then see whether to read on."""
-        self._take_frames()
-        self._look()
+    def _process_buffer(self) -> None:
+        """Handle every complete frame in the buffer, then pause or resume reading."""
+        self._handle_frames()
+        self._update_reading()
 
-    def _take_frames(self) -> None:
+    def _handle_frames(self) -> None:
         buffer = self._buffer
-        while self._session is not None and not self._is_held and len(buffer) >= HEADER_BYTES:
+        while self._session is not None and not self._is_blocked and len(buffer) >= HEADER_BYTES:
             size = int.from_bytes(buffer[:HEADER_BYTES], "big")
-            if size > self._channel.frame_bytes_max:
-                bound = self._channel.frame_bytes_max
+            if size > self._socket.frame_bytes_max:
+                bound = self._socket.frame_bytes_max
                 self.malformed(0, f"a frame of {size} bytes; this node takes {bound}")
                 return
             if size > SMALL_FRAME_BYTES and not self._reserve(size):
@@ -236,30 +239,30 @@ class Connection(asyncio.Protocol):
                 return
             if size > LARGE_FRAME_BYTES:
                 self._buffer = buffer[end:]
-                self._parse_apart(buffer, end)
+                self._parse_in_thread(buffer, end)
                 return
             frame = bytes(buffer[HEADER_BYTES:end])
             del buffer[:end]
-            self._frame(frame)
+            self._handle_frame(frame)
             self._release()
 
-    def _frame(self, frame: bytes) -> None:
+    def _handle_frame(self, frame: bytes) -> None:
         try:
-            taken = take(frame)
+            parsed = take(frame)
         except DecodeError:
             self._not_a_request()
             return
         if self._session is not None:
-            self._session.request(taken)
+            self._session.request(parsed)
 
-    def _parse_apart(self, buffer: bytearray, end: int) -> None:
-        """Parse a large frame on a thread, which gets the bytes; what comes behind it waits."""
+    def _parse_in_thread(self, buffer: bytearray, end: int) -> None:
+        """Give `buffer` to a thread, which parses its first frame. Later frames wait meanwhile."""
         self._parsing = True
         loop = asyncio.get_running_loop()
         future = loop.run_in_executor(None, take_large, buffer, HEADER_BYTES, end)
-        future.add_done_callback(self._parsed)
+        future.add_done_callback(self._on_parsed)
 
-    def _parsed(self, future: asyncio.Future[Taken]) -> None:
+    def _on_parsed(self, future: asyncio.Future[Taken]) -> None:
         self._parsing = False
         if future.cancelled() or self._session is None or self._transport is None:
             future.cancelled() or future.exception()
@@ -269,27 +272,27 @@ class Connection(asyncio.Protocol):
         except DecodeError:
             self._not_a_request()
         except Exception as error:
-            # Whatever it was (no memory): a worker that hears nothing would wait in vain.
+            # Close after any error, such as MemoryError, or the worker would wait in vain.
             logger.error("A request could not be taken.", exc_info=error)
             self.close()
         else:
             self._release()
-            self._frames()
+            self._process_buffer()
 
     def _not_a_request(self) -> None:
         self.malformed(0, "a frame that is no request of the local channel")
 
     def _reserve(self, size: int) -> bool:
-        """Have room for a frame to come, or pause until there is."""
+        """Reserve memory for the frame that is arriving. Return False if the frame has to wait."""
         if self._reserved:
             return True
-        if self._channel.reserve(self, size):
+        if self._socket.reserve(self, size):
             self._reserved = size
             return True
-        self._waiting = True
+        self._awaits_reservation = True
         return False
 
     def _release(self) -> None:
         if self._reserved:
             reserved, self._reserved = self._reserved, 0
-            self._channel.free(reserved)
+            self._socket.free(reserved)

@@ -84,7 +84,7 @@ class StaffAuthentication(BasicAuthentication):
     www_authenticate_realm = "raftdjango"
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
-        """Return the user. Without credentials the user is None, not the project's anonymous user."""
+        """Return the user. Without credentials that is None, not an anonymous user."""
         return super().authenticate(request) or (None, None)
 
 

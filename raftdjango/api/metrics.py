@@ -17,7 +17,9 @@ GAUGES = {
     "last_index": "Last log index on this node.",
     "log_first_index": "First log index that this node still has.",
     "log_bytes": "What has been written to the log.",
-    "log_disk_bytes": "Size of the log on disk, with the room that is kept free for what will come.",
+    "log_disk_bytes": (
+        "Size of the log on disk, with the room that is kept free for what will come."
+    ),
     "cluster_time_ms": "Cluster time as this node estimates it.",
 }
 """The numeric keys of a group's status, with their help texts. Missing keys are not exported."""
@@ -34,7 +36,9 @@ LOCK_COUNTERS = {
 FLAGS = {
     "ready": "1 while this node serves the group's database.",
     "disk_low": "1 while a disk that this node writes to is nearly full, or full.",
-    "differs": "1 while this node's database differs from the others', and the node is out of service.",
+    "differs": (
+        "1 while this node's database differs from the others', and the node is out of service."
+    ),
 }
 """The keys of a group's status that are exported as 0 or 1."""
 MEMBER_GAUGES = {

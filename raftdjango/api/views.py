@@ -57,7 +57,7 @@ JOIN_S = 8.0
 
 
 class EndpointView(APIView):
-    """The base of all endpoints. Each has one format, and its errors are `{code, detail, leader}`."""
+    """The base of all endpoints. Each has one format, and reports errors as JSON."""
 
     authentication_classes: Sequence[type[BaseAuthentication]] = ()
     permission_classes: Sequence[type[BasePermission]] = ()
@@ -160,7 +160,7 @@ class SignedView(EndpointView):
         return SCHEME
 
     def handle_exception(self, exc: Exception) -> Response:
-        """Name the leader in the error response, and sign it if the request's signature was valid."""
+        """Name the leader in the error response, and sign it if the request was signed."""
         response = super().handle_exception(exc)
         group = self.server.node.groups.get(self.kwargs["group"])
         if group is not None:

@@ -51,9 +51,10 @@ def not_adopted(path: Path) -> str:
     shown = ", ".join(sorted(tables)[:5]) + (", ..." if len(tables) > 5 else "")
     return (
         f"Database file {path} holds tables ({shown}) but belongs to no cluster; nothing was "
-        f"changed in it. Stop what uses it. Move it away, for instance to {path.name}.before, and if there is a "
-        f"{path.name}-wal, which has its last writes, that to {path.name}.before-wal. Start the raftnodes, and "
-        f"make it the cluster's: manage.py raftctl adopt {path}.before"
+        f"changed in it. Stop what uses it. Move it away, for instance to {path.name}.before, and "
+        f"if there is a {path.name}-wal, which has its last writes, that to "
+        f"{path.name}.before-wal. Start the raftnodes, and make it the cluster's: manage.py "
+        f"raftctl adopt {path}.before"
     )
 
 

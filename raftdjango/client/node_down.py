@@ -33,7 +33,10 @@ WARNING_S = 1.0
 """After this long, the worker logs what it is waiting for."""
 
 
-OWN_PROCESS = "this is the raftnode's own process, which takes writes and fresh reads only once it has started"
+OWN_PROCESS = (
+    "this is the raftnode's own process, which takes writes and fresh reads only once it has "
+    "started"
+)
 
 
 def other_user(socket: Path, database: Path) -> str:

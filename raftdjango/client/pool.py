@@ -21,8 +21,7 @@ if TYPE_CHECKING:
 STREAMS_MAX = 8
 """The most idle connections that a process keeps for each database."""
 IDLE_S_MAX = 60.0
-"""A connection is dropped after this long, because its estimate of cluster time may have drifted.
-"""
+"""A connection is dropped after this long, because its cluster time may have drifted."""
 
 
 class IdleConnection(NamedTuple):

@@ -81,8 +81,7 @@ class SocketClient:
         self._stream: Stream | None = None
         self._pool_key = (self._folder, self._group, str(self._database)) if pooled else None
         self._tokens: set[bytes] = set()
-        """The tokens of the transactions that may hold locks. `close` disconnects to release them.
-        """
+        """The transactions that may hold locks. `close` disconnects to release those locks."""
         self._lock = threading.RLock()
         self._is_busy = self._was_interrupted = False
         self._cluster_time_ms = 0

@@ -54,7 +54,7 @@ class Stream:
 
     @property
     def is_ours(self) -> bool:
-        """Whether this process opened the connection. A forked child must leave it to the parent."""
+        """Whether this process opened the connection. A forked child must not use it."""
         return self._pid == os.getpid()
 
     @property

@@ -300,7 +300,7 @@ class LockKeeper:
     # -- proposals -----------------------------------------------------------------------------
 
     def admit(self, proposal_id: bytes, command: bytes) -> NotAppended | None:
-        """Return the reason why locks keep a proposal out of the log now, or None if they do not."""
+        """Return why locks keep a proposal out of the log now, or None if they do not."""
         # A legacy holder cannot handle being sent back, and needs the key leases that its node
         # proposes for it.
         holder_is_legacy = self.holder is not None and not self._requesters[self.holder].name
@@ -370,7 +370,7 @@ class LockKeeper:
             self._is_advancing = False
 
     def _advance_once(self) -> None:
-        """Retry the deferred requests, append the held writes, then grant the locks that are free."""
+        """Retry deferred requests, append held writes, then grant the locks that are free."""
         for token, (sender, take) in list(self._deferred.items()):
             if token in self._deferred and not self._must_defer(take):
                 del self._deferred[token]
@@ -423,7 +423,7 @@ class LockKeeper:
         )
 
     def pause(self, seconds: float) -> None:
-        """Ask the holder to yield and grant no write lock for a while, so that leadership can move."""
+        """Ask the holder to yield and grant no write lock for a while, before a handover."""
         self._paused_until = self._host.now() + seconds
 
     def forget_node(self, node_id: str) -> None:

@@ -72,7 +72,7 @@ class LocksHost(KeeperHost, Protocol):
         """The index of the last entry that this node knows to be committed."""
 
     def held_up(self) -> str:
-        """Name the process that keeps this node from applying entries, or return an empty string."""
+        """Name the process that keeps this node from applying entries. Empty means none."""
 
     def send_turn(self, to: str, message: LockMessage) -> None:
         """Send a message to another node. The message may be lost."""
@@ -84,8 +84,7 @@ class _PendingRequest:
 
     params: LockRequest
     told: Reply | None
-    """The callback that answers the worker. None until a worker that was told to wait asks again.
-    """
+    """The callback that answers the worker. None while the worker is between two polls."""
     answer_by: float
     progress_at: float
     """When the leader or the applier last showed progress towards the grant."""
@@ -109,8 +108,7 @@ class _Transaction:
 
     request: _PendingRequest | None = None
     lock: LockMessage | None = None
-    """The KEEP message that reports the write lock to a new leader. None if the lock is not held.
-    """
+    """The KEEP message that reports the write lock to a new leader. None without the lock."""
     rows: list[LockMessage] = field(default_factory=list)
     """The KEEP messages that report the row locks to a new leader."""
     rows_are_wanted: bool = False

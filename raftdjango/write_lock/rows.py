@@ -120,7 +120,7 @@ class RowLocks:
         return RowsResult.GRANTED, taken
 
     def keep(self, token: bytes, rows: Sequence[Place]) -> None:
-        """Lock those of the rows that are free for the transaction, ahead of all waiting requests."""
+        """Give the transaction the free ones among `rows`, ahead of all waiting requests."""
         free = [row for row in rows if row not in self._holder_of]
         if token not in self._waiting:
             for other in self._holders_and_waiters(token, free)[1]:

@@ -48,8 +48,8 @@ LEADERSHIP_MESSAGES = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNo
 """The messages of a candidate or leader. Only a node that has the cluster's id may send them."""
 
 JOIN_AGAIN = (
-    "To have this machine join as a new member, move its DATA_DIR and database file away and start it "
-    "with: manage.py raftnode --join."
+    "To have this machine join as a new member, move its DATA_DIR and database file away and "
+    "start it with: manage.py raftnode --join."
 )
 
 NO_MEMBER = frozenset({"not_a_member", "other_incarnation"})
@@ -96,9 +96,10 @@ def removed(node_id: str) -> str:
 def _other_incarnation(node_id: str) -> str:
     """Return the error message for a machine with a member's name but another data directory."""
     return (
-        f"Node {node_id!r} has another DATA_DIR than it had as a member, so the members do not let it in. If "
-        f"its disk was lost, run on another machine: manage.py raftctl replace {node_id}. If the former "
-        "DATA_DIR is still there, put it back, together with the database file."
+        f"Node {node_id!r} has another DATA_DIR than it had as a member, so the members do not "
+        "let it in. If its disk was lost, run on another machine: manage.py raftctl replace "
+        f"{node_id}. If the former DATA_DIR is still there, put it back, together with the "
+        "database file."
     )
 
 
@@ -124,7 +125,7 @@ class Forming:
         *,
         memory: Path | None = None,
     ) -> None:
-        """`memory` is the file that keeps what the node learns at first contacts across restarts."""
+        """`memory` is the file that keeps what first contacts revealed across restarts."""
         self.group = group
         self.nodes = sorted_nodes(nodes)
         self.rows = {name: MemberRow(name, url) for name, url in self.nodes}
@@ -155,8 +156,9 @@ class Forming:
         formed = sorted_nodes(nodes)
         if {name for name, _ in formed} != {name for name, _ in self.nodes}:
             logger.warning(
-                "The members of group %r are %s, and RAFTDJANGO['NODES'] lists %s. The cluster goes by its members. "
-                "Correct NODES; or, if the members are wrong, change them with manage.py raftctl.",
+                "The members of group %r are %s, and RAFTDJANGO['NODES'] lists %s. The cluster "
+                "goes by its members. Correct NODES; or, if the members are wrong, change them "
+                "with manage.py raftctl.",
                 self.group,
                 describe(formed),
                 describe(self.nodes),
@@ -170,7 +172,7 @@ class Forming:
         )
 
     def has_logged(self, cluster_id: bytes) -> None:
-        """Record the id of the first `FormCluster` in this node's log. Empty means there is none."""
+        """Record the id of the first `FormCluster` in this node's log. Empty means none."""
         if not self.identity.cluster and self.identity.logged != cluster_id:
             self.identity = replace(self.identity, logged=cluster_id)
 
@@ -204,9 +206,9 @@ class Forming:
         """The message for the operator while `is_left_out` is true."""
         name = self.identity.node_id
         return (
-            f"node {name!r} is not in the cluster that the others have formed, and waits to be let in. On "
-            f"another machine, run manage.py raftctl replace {name} if its disk was lost, or manage.py raftctl "
-            f"add {name} URL if it is new"
+            f"node {name!r} is not in the cluster that the others have formed, and waits to be "
+            f"let in. On another machine, run manage.py raftctl replace {name} if its disk was "
+            f"lost, or manage.py raftctl add {name} URL if it is new"
         )
 
     def addresses(self, name: str) -> tuple[str, ...]:
@@ -240,7 +242,10 @@ class Forming:
         bound = self.members[me.node_id].incarnation or me.incarnation
         if bound == me.incarnation:
             return ""
-        return f"Another machine has taken the place of node {me.node_id!r} in the cluster. {JOIN_AGAIN}"
+        return (
+            f"Another machine has taken the place of node {me.node_id!r} in the cluster. "
+            f"{JOIN_AGAIN}"
+        )
 
     @property
     def removed(self) -> str:
@@ -250,14 +255,14 @@ class Forming:
     # -- what the transport asks ---------------------------------------------------------------
 
     def admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes] = tuple) -> None:
-        """Raise `PeerRefused` unless `peer` may take part. Store its incarnation at first contact."""
+        """Raise `PeerRefused` unless `peer` may take part. Store a new incarnation."""
         me = self.identity
         if me.cluster and peer.cluster and me.cluster != peer.cluster:
             raise PeerRefused(
                 "wrong_cluster",
                 f"Node {me.node_id!r} belongs to cluster {me.cluster.hex()}, node {peer.node_id!r} "
-                f"to cluster {peer.cluster.hex()}. Nodes of two clusters cannot work together: correct NODES or "
-                "DATA_DIR on one of the machines.",
+                f"to cluster {peer.cluster.hex()}. Nodes of two clusters cannot work together: "
+                "correct NODES or DATA_DIR on one of the machines.",
             )
         member = self.members.get(peer.node_id)
         if me.cluster and member is None:
@@ -269,7 +274,8 @@ class Forming:
             if self.is_left_out:
                 raise PeerRefused(
                     "different_nodes",
-                    f"This {self.left_out}. If it is one of the first members, give it their RAFTDJANGO['NODES'].",
+                    f"This {self.left_out}. If it is one of the first members, give it their "
+                    "RAFTDJANGO['NODES'].",
                 )
             their_nodes = peer_nodes()
             theirs = describe(their_nodes) if their_nodes else "another list"
@@ -319,7 +325,8 @@ class Forming:
             raise PeerRefused(
                 "wrong_cluster",
                 f"Node {self.identity.node_id!r} was told that it belongs to cluster "
-                f"{self._reported_cluster.hex()}, but node {peer.node_id!r} belongs to {peer.cluster.hex()}.",
+                f"{self._reported_cluster.hex()}, but node {peer.node_id!r} belongs to "
+                f"{peer.cluster.hex()}.",
             )
         if not self._reported_cluster:
             logger.info(

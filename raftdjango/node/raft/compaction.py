@@ -109,7 +109,7 @@ class Compaction:
             self._begin(self._compact(effect))
 
     def end(self) -> None:
-        """Start no further compaction, so that the log keeps all entries after the applied index."""
+        """Start no further compaction, so that the log keeps all after the applied index."""
         self._stopped = True
 
     async def stop(self) -> None:
@@ -138,7 +138,8 @@ class Compaction:
             await asyncio.to_thread(self._sync_database)
         except OSError as error:
             logger.warning(
-                "The raftnode cannot sync the database to disk, so it keeps the whole log. Check the disk: %s",
+                "The raftnode cannot sync the database to disk, so it keeps the whole log. Check "
+                "the disk: %s",
                 error,
             )
             self._task = None

@@ -123,7 +123,7 @@ class Consensus:
             self.touch()
 
     def hurry(self, peer: str) -> None:
-        """Tell the core to send this peer its entries at once, because its workers wait for them."""
+        """Tell the core to send this peer its entries at once, because its workers wait."""
         if not self.stopped:
             self.core.hurry(peer, monotonic_ms())
             self.touch()

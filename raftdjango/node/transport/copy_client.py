@@ -27,7 +27,7 @@ ATTEMPTS = 5
 """How often a request is tried once the node has answered an earlier one."""
 FIRST_ATTEMPTS = 2
 """How often the first request is tried: once at the configured and once at the stored address."""
-LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}  # noqa: S104 - it is what to replace
+LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}  # noqa: S104
 
 
 class Lines:
@@ -70,7 +70,7 @@ class Line:
         self._has_answered = False
 
     def ask(self, part: CopyPart) -> CopyPart:
-        """Send a request and return the answer. Raise `OSError` if the node refuses or is silent."""
+        """Send a request and return the answer. Raise `OSError` on any failure."""
         request = Batch(copy=part).SerializeToString()
         for _ in range(ATTEMPTS if self._has_answered else FIRST_ATTEMPTS):
             try:

@@ -305,7 +305,7 @@ class Lane:
 
     @property
     def _bootstrap_nodes(self) -> Nodes:
-        """The `NODES` setting until the cluster has an id, so that a refusal can show both lists."""
+        """The `NODES` setting until the cluster has an id, for the peer's error message."""
         return () if self._owner.identity.cluster else self._owner.nodes
 
     # -- StreamOwner ---------------------------------------------------------------------------
@@ -401,7 +401,7 @@ class Lane:
 
 
 def _reason(error: OSError) -> str:
-    """Describe a socket error briefly. asyncio's text does not say that a connection was refused."""
+    """Describe a socket error briefly. asyncio's text omits that a connection was refused."""
     if error.errno is not None and error.errno > 0:
         return os.strerror(error.errno)
     return error.strerror or str(error) or type(error).__name__

@@ -261,7 +261,7 @@ class Signer:
         receiver: str,
         boot: bytes,
     ) -> tuple[str, Envelope]:
-        """Return the header and the envelope of a request. `boot` is the receiver's last known id."""
+        """Return a request's header and envelope. `boot` is the receiver's last known boot id."""
         envelope = Envelope(sender, receiver, self.boot, boot, next(self._counter), self._key)
         return self._sign(f"request {method}", path, envelope, body), envelope
 

@@ -191,7 +191,7 @@ class Connection(asyncio.Protocol):
         self.answer(answer)
 
     def malformed(self, sequence: int, message: str) -> None:
-        """Refuse a malformed request, and close the connection, since the rest cannot be trusted."""
+        """Refuse a malformed request, and close the connection, which is no longer trusted."""
         self.refuse(sequence, worker_pb2.Refusal.MALFORMED, message)
         self.close()
 

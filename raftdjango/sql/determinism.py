@@ -172,6 +172,8 @@ def repeatable_change(sql: str) -> tuple[tuple[str, RowExpression], ...] | None:
     if tokens is None:
         return None
     where = next((at for at, token in enumerate(tokens) if token.symbol == "WHERE"), len(tokens))
+    if where and not is_update:
+        return None  # This is the LIMIT of a DELETE, for example.
     clauses = []
     for assignment in _split_at_commas(tokens[:where]) if is_update else ():
         if len(assignment) < 2:

@@ -270,6 +270,19 @@ def test_a_large_delete_by_a_calculated_decimal_leaves_other_rows():
 
 
 @committed
+def test_a_delete_of_arbitrary_rows_is_executed(proposed):
+    """Which rows a LIMIT leaves depends on each node's query plan."""
+    fill()
+    proposed.clear()
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT sqlite_compileoption_used('ENABLE_UPDATE_DELETE_LIMIT')")
+        if cursor.fetchone() == (0,):
+            pytest.skip("This SQLite has no DELETE with a LIMIT.")
+        cursor.execute('DELETE FROM "backend_everything" LIMIT 1', ())
+    assert proposed == [["Delete"]]
+
+
+@committed
 def test_an_error_is_told_in_its_own_words(proposed: list[list[str]]) -> None:
     fill()
     ALL.update(positive=F("integer"))

@@ -15,7 +15,13 @@ import time
 from typing import TYPE_CHECKING
 
 from raftdjango.client.in_raftnode import waits_for_itself
-from raftdjango.file_permissions import RUN_AS_ONE, closed, explained, owner_of, this_user
+from raftdjango.file_permissions import (
+    RUN_AS_ONE,
+    first_inaccessible,
+    owner_of,
+    this_user,
+    why_inaccessible,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -42,10 +48,10 @@ OWN_PROCESS = (
 def other_user(socket: Path, database: Path) -> str:
     """Return an explanation if file permissions lock this process out, or an empty string."""
     for path in (socket, database):
-        if place := closed(path):
+        if place := first_inaccessible(path):
             me, owner = this_user(), owner_of(socket.parents[1]) or owner_of(place)
             if owner == me:
-                return explained(place)
+                return why_inaccessible(place)
             return f"this process runs as {me}, the raftnode as {owner}: {RUN_AS_ONE}"
     return ""
 
@@ -69,7 +75,7 @@ class NodeAbsence:
 
         `why` describes the latest failure, for the warning.
         """
-        if waits_for_itself() or closed(self._socket):
+        if waits_for_itself() or first_inaccessible(self._socket):
             return True
         if self._is_raftnode_there():
             self._since = None

@@ -1,4 +1,4 @@
-"""A peer in the test's hand, which signs like a node and sends whatever it is told."""
+"""A fake peer that signs like a node, and sends whatever a test gives it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PROTOBUF = "application/x-protobuf"
 
 
 class Caller:
-    """Peer `n1` in hand: signs like a node, sends whatever it is told."""
+    """The fake peer `n1`."""
 
     def __init__(self, target: Node, secret: str = SECRET) -> None:
         self.target = target
@@ -44,7 +44,7 @@ class Caller:
 
 
 def with_node(scenario: Callable[[Node, Caller], Any], **settings: Any) -> Any:
-    """Run `scenario` in a thread beside node n2; n1 is in its list but is no process."""
+    """Run `scenario` in a thread beside node n2, whose `NODES` list n1 although it does not run."""
 
     async def main() -> Any:
         n2 = make_node("n2", **settings)
@@ -59,7 +59,7 @@ def with_node(scenario: Callable[[Node, Caller], Any], **settings: Any) -> Any:
 
 
 def refusal(response: requests.Response) -> tuple[int, str]:
-    """Status and code; every refusal has the same shape."""
+    """Check that an error response has the common shape, and return its status and code."""
     fields = response.json()
     assert set(fields) - {"applied_index"} == {"code", "detail", "leader"}
     assert fields["detail"]

@@ -1,4 +1,4 @@
-"""Connections to a node's HTTP server, byte by byte."""
+"""Raw connections to a node's HTTP server, for tests that control every byte."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GONE = b"GET /gone HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 class Client:
-    """One connection; reads answers apart."""
+    """A connection that reads one HTTP response at a time."""
 
     opened: list[Client] = []
 
@@ -71,7 +71,7 @@ def with_node(
 
 
 def signed(node: Node, body: bytes, **headers: str) -> bytes:
-    """A peer's request, on the wire."""
+    """Return the bytes of a peer's request."""
     given = {
         "Host": "x",
         "Content-Type": PROTOBUF,

@@ -20,7 +20,7 @@ GROUP = "default"
 
 
 def free_urls(*names: str) -> dict[str, str]:
-    """Free addresses."""
+    """Return a URL with a free loopback port for each name."""
     ports = free_ports(len(names))
     return {name: f"http://127.0.0.1:{port}" for name, port in zip(names, ports, strict=True)}
 
@@ -61,21 +61,21 @@ class Machines:
             await self.nodes.pop(name).stop()
 
     async def wipe(self, *names: str) -> None:
-        """The machines lose their disks."""
+        """Stop the nodes and delete their disks."""
         await self.stop(*names)
         for name in names:
             shutil.rmtree(self.folder / name)
 
     def ids(self) -> dict[str, bytes]:
-        """The cluster that each running node belongs to; empty: none."""
+        """Return the cluster id of each running node. It is empty before the bootstrap."""
         return {name: node.groups[GROUP].cluster_id for name, node in self.nodes.items()}
 
     def formed(self) -> bool:
-        """All that run belong to one cluster."""
+        """Return whether all running nodes belong to one cluster."""
         return len(set(self.ids().values())) == 1 and all(self.ids().values())
 
     def bound(self) -> bool:
-        """The log binds every member's data directory, and every node that runs knows."""
+        """Return whether every running node knows that the log binds each member's incarnation."""
         return all(node.groups[GROUP].formation.is_complete for node in self.nodes.values())
 
 

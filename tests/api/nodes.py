@@ -1,4 +1,4 @@
-"""Nodes without a core: the real transport, signatures and HTTP server, and a list of what arrived."""
+"""Nodes that have the real transport and HTTP server, but record items instead of running Raft."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECRET = "correct horse"
 
 @dataclass
 class Group:
-    """A group whose node writes down what it is told."""
+    """A fake group that records what its transport reports."""
 
     node_id: str
     transport: Transport = None  # type: ignore[assignment]
@@ -83,7 +83,7 @@ class Node:
         await self.server.start()
 
     async def join(self, nodes: dict[str, str], memory: Path | None = None) -> None:
-        """Begin to speak to peers."""
+        """Create and start the transport."""
         node_id = self.settings.node_id
         incarnation = node_id.encode().ljust(16, b".")
         self.forming = Forming(GROUP, node_id, nodes, incarnation, memory=memory)
@@ -105,7 +105,7 @@ def make_node(node_id: str, **settings: Any) -> Node:
         "nodes": {node_id: "http://127.0.0.1:0"},
         "listen": "127.0.0.1:0",
         "secret": SECRET,
-        # Peers are given up after a part of it, which a busy machine may need.
+        # A silent peer is dropped after this long, and a busy machine needs a long time.
         "election_timeout_ms": 6000,
         "heartbeat_ms": 60,
     }
@@ -114,7 +114,7 @@ def make_node(node_id: str, **settings: Any) -> Node:
 
 @contextlib.asynccontextmanager
 async def running(*nodes: Node) -> AsyncIterator[tuple[Node, ...]]:
-    """The nodes, started, each knowing the others' addresses."""
+    """Start the nodes, each with the others' addresses, and stop them afterwards."""
     try:
         for node in nodes:
             await node.listen()

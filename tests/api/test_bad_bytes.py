@@ -57,7 +57,7 @@ class TestBadBytes:
             try:
                 response = requests.post(n2.url + PATH, data=chunks, headers=headers, timeout=10)
             except requests.ConnectionError:
-                pass  # It stopped listening while we were still talking, which is its right.
+                pass  # The server may close the connection while the test is still sending.
             else:
                 assert refusal(response) == (413, "too_large")
             still_serves(n2, n1)

@@ -1,4 +1,4 @@
-"""Batches and their bytes; large ones have a form of their own."""
+"""Batches are encoded and decoded without loss, also when they are cut into pieces."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ ITEMS = [
 
 
 def joined(pieces: Iterable[bytes], assembly: Assembly | None = None) -> list[PeerItem] | None:
-    """What the last piece gives."""
+    """Assemble the pieces, and return the result of adding the last."""
     assembly = assembly or Assembly(1 << 30)
     items = None
     for piece in pieces:
@@ -67,7 +67,7 @@ def test_entries_and_commands_of_many_pieces() -> None:
 
 
 def test_a_membership_among_the_entries_of_a_large_batch() -> None:
-    """A machine that joins a busy cluster gets its own admission so."""
+    """A machine that joins a busy cluster receives the entry that adds it in this way."""
     data = encode_membership(Membership(frozenset({"n1"}), learners=frozenset({"n2"})))
     large = append(b"a" * 300_000)
     items = [replace(large, entries=(*large.entries, Entry(6, 2, EntryKind.MEMBERSHIP, 1, data)))]

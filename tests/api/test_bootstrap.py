@@ -17,7 +17,7 @@ def test_one_node_first_and_the_others_later(tmp_path: Path) -> None:
     async def scenario(machines: Machines) -> None:
         await machines.start("n1")
         alone = machines.nodes["n1"].groups[GROUP]
-        # It has tried, and must not have formed anything.
+        # The node has tried to campaign alone, and must not have formed a cluster.
         await await_until(lambda: alone.status()["role"] == "pre_candidate", "a pre-vote")
         assert machines.ids() == {"n1": b""}
         await machines.start("n2", "n3")
@@ -75,7 +75,7 @@ def test_a_wiped_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
         await machines.start("n3")
         await await_until(lambda: "manage.py raftctl replace" in caplog.text, "the log message")
         assert not machines.ids()["n3"]
-        # A restart of the others changes nothing: the log has it.
+        # A restart of the others changes nothing, because the log binds the incarnation.
         await machines.stop("n1", "n2")
         caplog.clear()
         await machines.start("n1", "n2")
@@ -97,7 +97,7 @@ def test_two_wiped_nodes_form_no_second_cluster(tmp_path: Path) -> None:
         survivor = machines.nodes["n1"].groups[GROUP]
         await await_until(lambda: survivor.status()["leader"] is None, "the leader's loss")
         await machines.start("n2")
-        # The survivor's pre-votes, or its refusal of n2's, tell n2 what there is.
+        # The survivor's pre-votes, or its refusal of n2's, tell n2 that the cluster exists.
         await await_until(
             lambda: machines.nodes["n2"].groups[GROUP].forming._reported_cluster,
             "news of the cluster",

@@ -95,7 +95,7 @@ class TestMessages:
         with_node(scenario)
 
     def test_pieces_of_a_file_do_not_stay_in_memory(self) -> None:
-        """A raftnode looks for cycles rarely, so none may hold them."""
+        """A raftnode rarely collects garbage, so no reference cycle may hold the pieces."""
         size, path = 1 << 20, copy_path(GROUP)
 
         def scenario(n2: Node, n1: Caller) -> None:
@@ -146,7 +146,7 @@ class TestMessages:
             response = n1.post(b"{}", **{"Content-Type": "application/json"})
             assert refusal(response) == (415, "unsupported_media_type")
             response = requests.get(n2.url + PATH, headers={"Authorization": "Raft 1"}, timeout=10)
-            assert response.status_code in (401, 405)
+            assert refusal(response) == (405, "method_not_allowed")
             response = requests.post(n2.url + "/raft/v1/health/live", timeout=10)
             assert refusal(response) == (405, "method_not_allowed")
             assert response.headers["Allow"] == "GET, HEAD"

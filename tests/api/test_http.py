@@ -1,4 +1,4 @@
-"""The HTTP server by itself: order, bounds, patience, and what becomes of connections."""
+"""The HTTP server by itself: the order of responses, its limits, timeouts and connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which peers are let in, and what they may say."""
+"""The roster decides which peers are admitted, and which messages they may send."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_a_stranger() -> None:
 
 
 class TestLateThirdNode:
-    """Two have formed; the third starts for the first time."""
+    """Two nodes have formed the cluster, and the third starts for the first time."""
 
     def test_it_is_let_in_and_may_answer(self) -> None:
         leader, late = formed("n1"), node("n3")

@@ -1,4 +1,4 @@
-"""Who may be believed: every field that is signed, every way to say it twice."""
+"""Signatures cover every field, and no request is accepted twice."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ async def throttled(node: Node, bytes_per_s: int) -> asyncio.Server:
 
 
 def test_a_large_entry_crosses_a_slow_link() -> None:
-    """It takes longer than any patience with a silent peer."""
+    """The transfer takes longer than any timeout for a silent peer."""
 
     async def main() -> None:
         timers = {"election_timeout_ms": 1000, "heartbeat_ms": 150}

@@ -1,4 +1,4 @@
-"""Health, status and metrics: who may ask, and what is answered."""
+"""The health, status and metrics endpoints: who may ask, and what they respond."""
 
 from __future__ import annotations
 

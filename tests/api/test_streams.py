@@ -1,4 +1,4 @@
-"""Streams in the hand of a test: what a peer may write on one, and what ends it."""
+"""A fake peer writes frames on a stream: which ones the node accepts, and which end the stream."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ANSWER = HeartbeatResponse(1, "n1", 1)
 
 
 def _mac(key: bytes, counter: int, batch: bytes) -> bytes:
-    """As the protocol has it."""
+    """Compute a frame's MAC independently of the product's code."""
     covered = len(batch).to_bytes(4) + counter.to_bytes(8) + batch
     return blake2b(covered, key=key, digest_size=16).digest()
 
@@ -73,7 +73,7 @@ class Peer:
         self.writer.write(b"".join(map(self.frame, batches)))
 
     async def ended(self) -> None:
-        """The node has closed the connection, and serves the next."""
+        """Check that the node has closed the connection, and serves the next."""
         async with asyncio.timeout(10):
             try:
                 while await self.reader.read(1000):
@@ -137,7 +137,7 @@ def left_out(peer: Peer) -> bytes:
 
 
 def counted_anew(peer: Peer) -> bytes:
-    """As one who has no key would, to have a frame taken again."""
+    """Repeat a frame with a higher counter, as a sender without the key would."""
     frame = peer.frame(encode_batch([HEARTBEAT]))
     size, counter, mac = HEADER.unpack_from(frame)
     return frame + HEADER.pack(size, counter + 1, mac) + frame[HEADER.size :]
@@ -150,7 +150,7 @@ def changed(peer: Peer) -> bytes:
 
 
 def sent_back(peer: Peer) -> bytes:
-    """What the node itself could have written."""
+    """Return a frame that is signed with the key of the other direction."""
     batch = encode_batch([HEARTBEAT])
     return HEADER.pack(len(batch), 1, _mac(peer.keys[1], 1, batch)) + batch
 

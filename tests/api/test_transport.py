@@ -1,3 +1,5 @@
+"""Real transports exchange items over loopback, while peers restart, stall or are refused."""
+
 from __future__ import annotations
 
 import asyncio
@@ -139,7 +141,7 @@ def test_an_unreachable_peer_costs_one_line_and_no_memory(caplog: pytest.LogCapt
 
 
 def test_a_stuck_peer_does_not_delay_the_others() -> None:
-    """It accepts connections and never answers, as a stopped process does."""
+    """The peer accepts connections and never answers, as a stopped process does."""
 
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as stuck:
@@ -315,7 +317,7 @@ def test_over_ipv6() -> None:
 
 
 def test_a_vote_of_the_member_that_a_machine_was_before_does_not_count() -> None:
-    """It lost its disk, was let in as another member, and has forgotten what it voted."""
+    """The machine lost its disk, joined as another member, and has forgotten its votes."""
 
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):

@@ -36,9 +36,9 @@ class Applier:
         self.clock = clock
         self.took_s = 0.0
         self.batches: list[list[int]] = []
-        """Of the thread."""
+        """The batches that the thread was given."""
         self.here: list[list[int]] = []
-        """Of the loop."""
+        """The batches that the event loop was given."""
         self.state = AppliedState()
         self.members_changed = False
         self.hand_over_to = ""
@@ -113,7 +113,7 @@ def applying() -> Iterator[Applying]:
     assert applying.end()
 
 
-# -- here ------------------------------------------------------------------------------------------
+# -- on the event loop ---------------------------------------------------------------------------
 
 
 def test_what_is_put_is_applied_and_told_at_once(applying):
@@ -181,7 +181,7 @@ def test_nothing_is_applied_after_a_stop(applying):
     assert (applying.applier.here, applying.applier.batches) == ([], [])
 
 
-# -- which way -------------------------------------------------------------------------------------
+# -- loop or thread ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_nothing_overtakes_the_thread(applying):
     applying.loop.run()
     applying.applier.gate.set()
     wait_until(lambda: not applying.runner.pending_bytes, "both batches")
-    # Applied and not told yet: what were told before those would be out of order.
+    # These are applied but not reported yet, so a later batch must not overtake them.
     applying.put(3)
     assert applying.told == []
     applying.hear(3)
@@ -287,7 +287,7 @@ def test_a_verdict_that_comes_while_others_are_told_is_told_too(applying):
     def more(batch) -> None:
         applying.on_applied(batch)
         if applying.told == [1]:
-            # The loop has looked for the last time when this is done.
+            # The loop has made its last check of the queue when this batch finishes.
             done, applying.runner._done = applying.runner._done, Late(applying)
             assert not done
 

@@ -1,4 +1,4 @@
-"""A worker's client and its node: what is known of a call when either goes away."""
+"""What a worker's client knows of a request when the client or its node goes away."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def test_cluster_time_goes_on_without_asking(cluster):
 
 @pytest.mark.parametrize("pooled", [False, True])
 def test_the_time_of_a_node_that_has_not_heard_a_leader_yet_is_not_counted_on(pooled):
-    """It lacks the time that the node was down: a lock's lease from then on would be over at once."""
+    """That time misses the node's downtime, so a lease based on it would expire at once."""
     with Cluster() as cluster:
         leader = cluster.start().leader()
         name = next(each for each in cluster.names if each != leader)

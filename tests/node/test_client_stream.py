@@ -1,4 +1,4 @@
-"""The worker's end of the local channel, against a node that answers in whatever pieces it likes."""
+"""The worker's end of the worker socket, against a fake node that splits its answers anywhere."""
 
 from __future__ import annotations
 
@@ -91,16 +91,14 @@ def test_answers_to_earlier_requests_are_passed_over(node: Node, stream: Stream)
 
 def test_no_answer_is_known_at_the_deadline(node: Node, stream: Stream) -> None:
     node.answers = lambda n: []
-    with pytest.raises(ConnectionLost) as lost:
+    with pytest.raises(ConnectionLost, match="did not answer in time"):
         ask(stream, 0.01)
-    assert lost.value.timed_out
 
 
 def test_half_an_answer_is_none(node: Node, stream: Stream) -> None:
     node.answers = lambda n: [frame(n, "half")[:-1]]
-    with pytest.raises(ConnectionLost) as lost:
+    with pytest.raises(ConnectionLost, match="did not answer in time"):
         ask(stream, 0.01)
-    assert lost.value.timed_out
 
 
 def test_what_is_no_answer(node: Node, stream: Stream) -> None:

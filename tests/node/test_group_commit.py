@@ -43,7 +43,7 @@ class Leader:
             self.batches.append(self.last_index - before)
 
     def propose(self, count=1, size=100):
-        """One after the other."""
+        """Add proposals one after the other."""
         for _ in range(count):
             self.group.add(self.append, size)
             self.step()

@@ -1,4 +1,4 @@
-"""A connection to the node that is kept for the next client: when, and what it must not carry over."""
+"""The pool keeps a connection for the next client only if no state carries over with it."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def pooled(cluster, database="n1"):
 
 
 def used(cluster):
-    """A client that has asked for something."""
+    """Return a client that has made a request."""
     client = pooled(cluster)
     client.refresh(timeout_s=PATIENCE_S)
     return client
 
 
 def left(cluster):
-    """The connection of a client that was closed."""
+    """Return the connection that a closed client has left in the pool."""
     client = used(cluster)
     stream = client._stream
     client.close()

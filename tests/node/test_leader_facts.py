@@ -1,4 +1,4 @@
-"""What a follower believes of its leader's word on the members, and for how long."""
+"""Which of the leaders' reports on the members a follower uses, and for how long."""
 
 from __future__ import annotations
 

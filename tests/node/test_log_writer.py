@@ -91,7 +91,7 @@ def logged() -> Iterator[Logged]:
     logged.end()
 
 
-# -- here ------------------------------------------------------------------------------------------
+# -- on the event loop ---------------------------------------------------------------------------
 
 
 def test_what_is_put_is_durable_and_told_at_once(logged):
@@ -129,7 +129,7 @@ def test_nothing_is_written_that_is_put_after_a_stop(logged):
     assert (logged.store.last_index, logged.store.here) == (2, 0)
 
 
-# -- which way -------------------------------------------------------------------------------------
+# -- loop or thread ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def test_what_is_much_goes_to_the_thread(logged, count, data, here):
 
 
 def test_what_needs_a_new_file_goes_to_the_thread(logged):
-    """To make one takes many times as long as a sync."""
+    """Creating a log file takes many times as long as a sync."""
     logged.store.gate.set()
     logged.store.room = 2
     logged.put(1, b"xxx")
@@ -168,7 +168,7 @@ def test_nothing_overtakes_the_thread(logged):
     logged.loop.run()
     logged.store.gate.set()
     wait_until(lambda: not logged.writer.pending_bytes, "both writes")
-    # Durable and not told yet: a ticket told before those would go backwards with them.
+    # These are durable but not reported yet, so a later ticket must not overtake them.
     logged.put(3)
     assert logged.tickets == []
     logged.hear(3)

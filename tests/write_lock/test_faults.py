@@ -82,7 +82,7 @@ def test_the_locks_of_a_node_that_is_gone_end_at_once(world, n2, n3):
 
 @pytest.mark.parametrize("has_caught_up", [True, False])
 def test_a_worker_that_outlives_its_raftnode_keeps_no_lock_idle(world, n2, n3, has_caught_up):
-    """The new process numbers its requests from the beginning, and the leader has not noticed the restart."""
+    """The restarted node numbers its requests from 1, and the leader has not noticed."""
     for _ in range(20):
         n2.take(b"t")
     n3.take(b"other")
@@ -137,7 +137,7 @@ def test_a_new_leader_does_not_wait_for_the_last_one(world, n3):
 
 
 def test_a_holder_whose_node_speaks_too_late_is_told_of_its_loss(world, n2, n3):
-    """Otherwise it would keep SQLite's own lock, and its machine would apply nothing."""
+    """Otherwise the worker would keep SQLite's own lock, and its machine would apply nothing."""
     n2.take(b"first", 1)
     n2.take(b"first")
     world.elect("n3", unaware="n2")

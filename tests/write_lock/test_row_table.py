@@ -1,4 +1,4 @@
-"""The table of row locks serves requests in their order, and some transaction can always go on."""
+"""The table of row locks serves requests in order, and never deadlocks."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def table() -> RowLocks:
 
 
 def end(table: RowLocks, token: bytes) -> list[bytes]:
-    """End a transaction, and return those that go on."""
+    """End a transaction, and return the transactions whose requests are granted."""
     table.end(token)
     return table.grant_next()
 
@@ -72,7 +72,7 @@ def test_a_transaction_that_has_rows_is_not_behind_those_that_wait_for_it(table:
 
 
 def test_who_is_overtaken_waits_for_the_one_that_overtook_it(table: RowLocks) -> None:
-    """Even when the one between them is gone."""
+    """The order holds even when the transaction between them is gone."""
     table.ask(b"1", [A])
     table.ask(b"2", [B])
     table.ask(b"2", [A])
@@ -149,7 +149,7 @@ STEPS = st.lists(
 
 
 class Model:
-    """It knows what transactions were told, and fails where that contradicts itself."""
+    """A model that records the table's answers, and fails if they contradict each other."""
 
     def __init__(self) -> None:
         self.table = RowLocks()

@@ -38,16 +38,13 @@ class Settings:
     listen: str = ""
     """The `host:port` to bind. The default is the host and port of this node's own URL."""
     secret: str = ""
-    """The key that signs messages between nodes. It is required unless every address is loopback.
-    """
+    """The key that signs messages between nodes, required unless every address is loopback."""
     secret_fallbacks: tuple[str, ...] = ()
-    """Further keys that are accepted but never sign, so that the secret can change while nodes run.
-    """
+    """Keys that are accepted but never sign, so that the secret can change while nodes run."""
     ca_file: str = ""
     """A file of the authorities to trust for `https` addresses. The default is certifi's."""
     data_dir: Path = Path("raft")
-    """The folder for logs and sockets. The default is `raft` beside the first replicated database.
-    """
+    """The folder for logs and sockets, by default `raft` beside the first replicated database."""
     commit_timeout_s: float = 10.0
     """How long a write waits for its outcome."""
     election_timeout_ms: int = 1000

@@ -43,8 +43,7 @@ logger = logging.getLogger("raftdjango.locks")
 LEASE_S = 15.0
 """The default lease: how long other processes wait for a holder that has died."""
 RENEWALS_PER_LEASE = 3
-"""A lease is renewed several times before it would expire, so that one slow renewal does no harm.
-"""
+"""A lease is renewed several times before it expires, so that one slow renewal does no harm."""
 POLL_S = 0.05
 
 

@@ -31,8 +31,7 @@ logger = logging.getLogger("raftdjango.celery")
 
 BATCH = 100
 TEMPORARY_ERRORS = (OperationalError, MessageNacked, OSError, Error)
-"""Errors of the broker or the database that say nothing about the task, so it is tried again later.
-"""
+"""Errors of the broker or the database. The task is not at fault, so it is tried again later."""
 
 
 def send(signature: Signature) -> AsyncResult:

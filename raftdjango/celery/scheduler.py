@@ -55,7 +55,8 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     Entry = DueEntry
     _last_timestamp: datetime | None = None
     catch_up = CATCH_UP
-    """Missed due times are sent late if they are younger than this. A task's latest one always is.
+    """Missed due times that are younger than this are sent late. Of a task's older ones, only the
+    latest is sent, and only if it has no younger one.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

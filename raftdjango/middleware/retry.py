@@ -51,8 +51,7 @@ class RetryMiddleware:
     """The methods that are retried without a decorator. HTTP defines these as idempotent."""
     attempts: ClassVar[int] = 5
     exclusive_after: ClassVar[int] = 3
-    """The number of conflicts after which the view runs in the mode IMMEDIATE: see `atomic_retry`.
-    """
+    """After this many conflicts the view runs in the mode IMMEDIATE: see `atomic_retry`."""
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self.get_response = get_response

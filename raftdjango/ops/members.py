@@ -32,8 +32,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Body
 
 RESULT_TIMEOUT_S = 15.0
-"""How long a command waits for the leader to carry out a change. The leader continues after that.
-"""
+"""How long a command waits for the leader to carry out a change, which continues afterwards."""
 
 
 class NothingToChange(CommandRefused):

@@ -59,8 +59,7 @@ class SurvivingState(NamedTuple):
     database: Path
     applied_index: int
     last_index: int
-    """The index of the last entry of the log, or the applied index if the log has no later entry.
-    """
+    """The index of the log's last entry, or the applied index if the log has no later entry."""
     last_term: int
     """The term of that entry. Of two machines, the one with the later term has all acknowledged
     writes that the other has, even if its log is shorter.

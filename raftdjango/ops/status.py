@@ -66,7 +66,7 @@ _LABELS = {
 
 
 @dataclass(frozen=True)
-class MemberStatus:
+class MemberSummary:
     """One member as this machine's raftnode sees it."""
 
     id: str
@@ -138,13 +138,13 @@ def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> dict[str, An
     )
 
 
-def member_statuses(status: Mapping[str, Any]) -> list[MemberStatus]:
+def member_statuses(status: Mapping[str, Any]) -> list[MemberSummary]:
     """Return the members, each with its health, in the order in which the status lists them."""
     silent_ms = 2 * get_settings().election_timeout_ms
     return [_member_status(status, row, silent_ms) for row in status.get("members") or ()]
 
 
-def not_ready_reasons(members: Sequence[MemberStatus], *, timeout_s: float) -> dict[str, str]:
+def not_ready_reasons(members: Sequence[MemberSummary], *, timeout_s: float) -> dict[str, str]:
     """Ask the other members whether they are ready, and return the reasons of those that are not,
     by id.
 
@@ -157,7 +157,7 @@ def not_ready_reasons(members: Sequence[MemberStatus], *, timeout_s: float) -> d
         return {member.id: why for member, why in zip(others, reasons, strict=True) if why}
 
 
-def _not_ready_reason(member: MemberStatus, timeout_s: float) -> str:
+def _not_ready_reason(member: MemberSummary, timeout_s: float) -> str:
     with requests.Session() as session:
         session.trust_env = False  # Ignore HTTP_PROXY, which is meant for the internet.
         try:
@@ -172,9 +172,9 @@ def _not_ready_reason(member: MemberStatus, timeout_s: float) -> str:
 
 def _member_status(
     status: Mapping[str, Any], row: Mapping[str, Any], silent_ms: int
-) -> MemberStatus:
+) -> MemberSummary:
     here = row.get("id") == status.get("node")
-    return MemberStatus(
+    return MemberSummary(
         id=str(row.get("id")),
         address=str(row.get("address") or ""),
         role=role_name(row.get("role")),

@@ -13,23 +13,22 @@ import threading
 from pathlib import Path
 from statistics import median
 
-from benchmarks.processes import wait_until
 from benchmarks.run import Writers
 from benchmarks.systems import RaftDjango
+from tests.waiting import wait_until
 
 WRITING_S, KILL_AFTER_S = 1.5, 0.75
 
 
-def longest_wait_s(cluster: RaftDjango) -> float:
-    """Kill the leader once; the longest time that a write on another node took."""
-    leader = cluster.node_of("leader", 0)
-    writers = Writers(cluster, [("create", node) for node in range(3) if node != leader], WRITING_S)
-    process = cluster.processes[f"raftnode {leader + 1}"]
-    threading.Timer(KILL_AFTER_S, process.kill).start()
+def longest_wait_s(system: RaftDjango) -> float:
+    """Kill the leader once, and return the longest time that a write on another node took."""
+    cluster = system.cluster
+    leader, followers = cluster.leader(), cluster.followers()
+    writers = Writers(system, [("create", node) for node in followers], WRITING_S)
+    threading.Timer(KILL_AFTER_S, cluster.kill, [leader]).start()
     reports = writers.run()
-    process.wait()
-    written = cluster.status((leader + 1) % 3)["commit_index"]
-    cluster.run(leader)
+    written = cluster.await_status(followers[0])["commit_index"]
+    cluster.start(leader)
     wait_until(
         lambda: cluster.status(leader).get("applied_index", 0) >= written,
         "the killed node's return",
@@ -43,10 +42,10 @@ def main() -> None:
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
-        cluster = RaftDjango(Path(folder))
-        stack.callback(cluster.stop)
-        cluster.start()
-        waits = sorted(longest_wait_s(cluster) for _ in range(options.kills))
+        system = RaftDjango(Path(folder))
+        stack.callback(system.stop)
+        system.start()
+        waits = sorted(longest_wait_s(system) for _ in range(options.kills))
     p90, p99 = (waits[math.ceil(part * len(waits)) - 1] for part in (0.9, 0.99))
     figures = " | ".join(f"{seconds:.2f}" for seconds in (median(waits), p90, p99, waits[-1]))
     print("| kills | median, s | p90 | p99 | longest |\n|---|---|---|---|---|")

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING
 
-from benchmarks.systems import ROOT
 from raftdjango.client import proposal_ids
 from raftdjango.entries import (
     BlindInsert,
@@ -32,15 +29,13 @@ if TYPE_CHECKING:
 
 ROW_BYTES = 1000
 CLIENTS = 100
+COMMAND_TIMEOUT_S = 3600
 
 
 def raftctl(system: RaftDjango, *arguments: str) -> float:
     """Run a command on the second machine; seconds."""
     began = time.monotonic()
-    command = [sys.executable, "-m", "django", "raftctl", *arguments]
-    subprocess.run(
-        command, env=system.environment(1), cwd=ROOT, stdout=subprocess.DEVNULL, check=True
-    )
+    system.cluster.raftctl("n2", *arguments, timeout_s=COMMAND_TIMEOUT_S)
     return time.monotonic() - began
 
 
@@ -70,7 +65,7 @@ def write_entries(system: RaftDjango, count: int) -> None:
     leader = system.node_of("leader", 0)
 
     def propose(write_set: WriteSet, times: int) -> int:
-        with closing(system.client(leader)) as client:
+        with closing(system.cluster.client(leader)) as client:
             for _ in range(times):
                 command = Command(proposal_ids.next(), client.cluster_time_ms() + 60_000, write_set)
                 outcome = client.propose(command.proposal_id, encode_command(command), timeout_s=60)

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Self
 
 from benchmarks.filling import begin_with, write_entries
-from benchmarks.processes import wait_until
 from benchmarks.run import Writers
 from benchmarks.systems import RaftDjango
 from benchmarks.workloads import WORKLOADS
+from tests.harness import Cluster
 
 JOIN_S = 20.0
 """How long the writer goes on from when a machine begins to join; with a large database longer."""
@@ -36,7 +36,7 @@ class Beginnings:
 
     def __init__(self, system: RaftDjango) -> None:
         self.changes: list[float] = []
-        self._system = system
+        self._cluster = system.cluster
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch)
 
@@ -51,7 +51,7 @@ class Beginnings:
     def _watch(self) -> None:
         before = [0] * 3
         while not self._stop.wait(0.05):
-            now = [self._system.status(node).get("log_first_index", 0) for node in range(3)]
+            now = [self._cluster.status(n).get("log_first_index", 0) for n in self._cluster.names]
             if now != before and any(before):
                 self.changes.append(time.monotonic())
             before = now
@@ -67,43 +67,39 @@ def write(system: RaftDjango, fill: str, fillers: int, seconds: float) -> list[t
     return list(zip(accumulate(latencies, initial=began), latencies, strict=False))
 
 
-def restart(system: RaftDjango, *nodes: int) -> float:
-    """Kill these nodes at once, start them, and wait until all are ready; seconds."""
-    for node in nodes:
-        process = system.processes[f"raftnode {node + 1}"]
-        process.kill()
-        process.wait()
+def restart(cluster: Cluster, *nodes: str) -> float:
+    """Kill these nodes at once and start them; return the seconds until all nodes are ready."""
+    cluster.kill(*nodes)
     began = time.monotonic()
-    system.run(*nodes)
-    wait_until(lambda: all(system.status(n).get("ready") for n in range(3)), "all to be ready")
+    cluster.start(*nodes)
+    for node in cluster.names:
+        cluster.await_ready(node)
     return time.monotonic() - began
 
 
 def replace(system: RaftDjango, size: int) -> tuple[float, list[tuple[float, float]]]:
     """Lose a follower with its disk, and have another join; seconds until it is ready, and writes meanwhile."""
     node = system.node_of("follower", 0)
-    process, folder = system.processes[f"raftnode {node + 1}"], system.folder / f"n{node + 1}"
-    process.kill()
-    process.wait()
-    shutil.rmtree(folder)
-    folder.mkdir()
+    system.cluster.kill(node)
+    system.cluster.lose_disk(node)
     time.sleep(3)  # Until it is missed; else its name is not given to another.
     with ThreadPoolExecutor() as pool:
         began = time.monotonic()
-        system.run(node, options=["--join"])
+        system.cluster.start(node, options=["--join"])
         writes = pool.submit(write, system, "create", 0, JOIN_S + size / JOIN_MIB_S)
-        wait_until(lambda: system.status(node).get("ready"), "the new machine to be ready", 600)
+        system.cluster.await_ready(node, timeout_s=600)
         ready = time.monotonic()
         return ready - began, [each for each in writes.result() if each[0] < ready]
 
 
 def after_restart(system: RaftDjango) -> str:
     """How long log and database are, and a restart with them."""
-    status = system.status(0)
-    size = (system.folder / "n1" / "db.sqlite3").stat().st_size
+    cluster = system.cluster
+    status = cluster.await_status("n1")
+    size = cluster.database("n1").stat().st_size
     return (
         f"| {status['last_index']:,} | {size >> 20} | {status['log_bytes'] >> 20} |"
-        f" {restart(system, system.node_of('follower', 0)):.1f} | {restart(system, 0, 1, 2):.1f} |"
+        f" {restart(cluster, system.node_of('follower', 0)):.1f} | {restart(cluster):.1f} |"
     )
 
 

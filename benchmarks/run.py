@@ -9,7 +9,8 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.processes import cpu_s
-from benchmarks.systems import ROOT, System
+from benchmarks.systems import System
+from tests.harness import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,7 +57,7 @@ class Writers:
     """Processes that write the given workloads, each on a node, from the same moment on."""
 
     def __init__(
-        self, system: System, workloads: Sequence[tuple[str, int]], seconds: float
+        self, system: System, workloads: Sequence[tuple[str, str]], seconds: float
     ) -> None:
         self._processes = [
             subprocess.Popen(

@@ -10,20 +10,13 @@ import signal
 import subprocess
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
-from django.conf import settings as django_settings
-from django.db import OperationalError
+from tests.harness import ROOT, Cluster, Process, free_ports
+from tests.waiting import wait_until
 
-from benchmarks.processes import free_ports, wait_until
-from raftdjango.client.socket import SocketClient
-from raftdjango.conf import Settings
-
-django_settings.configure(DATABASES={"default": {}})  # the name of the replicated alias
-
-ROOT = Path(__file__).resolve().parent.parent
+SETTINGS = "benchmarks.project.settings"
 
 
 def manage(environment: dict[str, str], *arguments: str) -> str:
@@ -48,24 +41,24 @@ class System(ABC):
     def __init__(self, folder: Path) -> None:
         self.folder = folder / self.name
         self.folder.mkdir(parents=True)
-        self.processes: dict[str, subprocess.Popen[str]] = {}
+        self.processes: dict[str, Process] = {}
 
     @abstractmethod
     def start(self) -> None:
         """Start, and make the tables."""
 
     @abstractmethod
-    def database(self, node: int) -> dict[str, Any]:
+    def database(self, node: str) -> dict[str, Any]:
         """The `DATABASES` entry with which a writer reaches node `node`."""
 
-    def node_of(self, placement: str, writer: int) -> int:
-        """Which node a writer uses."""
-        return 0
+    def node_of(self, placement: str, writer: int) -> str:
+        """Return the node that a writer uses."""
+        return "n1"
 
-    def environment(self, node: int) -> dict[str, str]:
+    def environment(self, node: str) -> dict[str, str]:
         """Environment of a writer on node `node`."""
         return os.environ | {
-            "DJANGO_SETTINGS_MODULE": "benchmarks.project.settings",
+            "DJANGO_SETTINGS_MODULE": SETTINGS,
             "BENCH_DATABASE": json.dumps(self.database(node)),
         }
 
@@ -91,9 +84,9 @@ class StockSQLite(System):
     name = "sqlite"
 
     def start(self) -> None:
-        manage(self.environment(0), "migrate", "--run-syncdb", "--verbosity=0")
+        manage(self.environment("n1"), "migrate", "--run-syncdb", "--verbosity=0")
 
-    def database(self, node: int) -> dict[str, Any]:
+    def database(self, node: str) -> dict[str, Any]:
         return {
             "ENGINE": "django.db.backends.sqlite3",
             "NAME": str(self.folder / "db.sqlite3"),
@@ -149,7 +142,7 @@ class PostgreSQL(System):
         self._sql("SELECT pg_reload_conf()")
         quorum = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
         wait_until(lambda: self._sql(quorum) == "2", "two quorum standbys")
-        manage(self.environment(0), "migrate", "--run-syncdb", "--verbosity=0")
+        manage(self.environment("n1"), "migrate", "--run-syncdb", "--verbosity=0")
 
     def _data(self, n: int) -> str:
         return str(self.folder / f"d{n}")
@@ -176,7 +169,6 @@ class PostgreSQL(System):
             stdout=log,
             stderr=subprocess.STDOUT,
             cwd="/",
-            text=True,
         )
         ready = self._as_user(
             str(self.bin / "pg_isready"), "-q", "-h", str(self.folder), "-p", str(self.ports[n])
@@ -188,7 +180,7 @@ class PostgreSQL(System):
             process.send_signal(signal.SIGINT)  # fast shutdown
         super().stop()
 
-    def database(self, node: int) -> dict[str, Any]:
+    def database(self, node: str) -> dict[str, Any]:
         return {
             "ENGINE": "django.db.backends.postgresql",
             "NAME": "postgres",
@@ -214,13 +206,12 @@ class Floor(System):
                 [sys.executable, "-m", self.module, str(tables.folder), *arguments],
                 cwd=ROOT,
                 stdout=subprocess.PIPE,
-                text=True,
             )
             assert process.stdout is not None
             process.stdout.readline()
         self._socket = tables.folder / "node.sock"
 
-    def database(self, node: int) -> dict[str, Any]:
+    def database(self, node: str) -> dict[str, Any]:
         return {"ENGINE": "benchmarks.floor", "NAME": ":memory:", "HOST": str(self._socket)}
 
 
@@ -234,85 +225,53 @@ class NoRaft(Floor):
         super().start()
         (self.folder / "default").symlink_to(self._socket.parent)
 
-    def database(self, node: int) -> dict[str, Any]:
+    def database(self, node: str) -> dict[str, Any]:
         path = self._socket.with_name("db.sqlite3")
         return {"ENGINE": "raftdjango.backends.sqlite3", "NAME": str(path)}
 
-    def environment(self, node: int) -> dict[str, str]:
-        setting = {"DATA_DIR": str(self.folder)}
-        return super().environment(node) | {"BENCH_RAFTDJANGO": json.dumps(setting)}
+    def environment(self, node: str) -> dict[str, str]:
+        settings = {"raftdjango": {"DATA_DIR": str(self.folder)}}
+        return super().environment(node) | {"CLUSTER_NODE": json.dumps(settings)}
 
 
 class RaftDjango(System):
-    """Three raftnodes on the loopback."""
+    """Three raftnodes on the loopback, each in an interpreter of its own as in production."""
 
     name = "raftdjango"
     placements = ("leader", "follower", "spread")
 
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self.cluster = Cluster(
+            self.folder, django_settings=SETTINGS, forks=False, COMMIT_TIMEOUT_S=60
+        )
+        self.processes = self.cluster.nodes
+
     def start(self) -> None:
-        self.ports = free_ports(3)
-        self.clients = [self.client(node) for node in range(3)]
-        for node in range(3):
-            (self.folder / f"n{node + 1}").mkdir()
-        self.run()
-        wait_until(lambda: self.status(0) and self.status(0)["leader"], "a leader")
-        manage(self.environment(0), "migrate", "--run-syncdb", "--verbosity=0")
+        self.cluster.start_and_migrate()
 
-    def run(self, *nodes: int, options: Sequence[str] = ()) -> None:
-        """Start the nodes' processes; all if none is named."""
-        for node in nodes or range(3):
-            log = (self.folder / f"n{node + 1}" / "log").open("a")
-            self.processes[f"raftnode {node + 1}"] = subprocess.Popen(
-                [sys.executable, "-m", "django", "raftnode", *options],
-                env=self.environment(node),
-                cwd=ROOT,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                text=True,
-            )
+    def stop(self) -> None:
+        self.cluster.close()
 
-    def database(self, node: int) -> dict[str, Any]:
+    def database(self, node: str) -> dict[str, Any]:
         return {
             "ENGINE": "raftdjango.backends.sqlite3",
-            "NAME": str(self.folder / f"n{node + 1}" / "db.sqlite3"),
+            "NAME": str(self.cluster.database(node)),
             "OPTIONS": {"timeout": 60},
         }
 
-    def client(self, node: int) -> SocketClient:
-        """A client of one node."""
-        folder = self.folder / f"n{node + 1}"
-        settings = Settings(node_id=f"n{node + 1}", data_dir=folder / "raft", commit_timeout_s=2.0)
-        return SocketClient("default", settings=settings, database=folder / "db.sqlite3")
+    def environment(self, node: str) -> dict[str, str]:
+        return self.cluster.environment(node) | super().environment(node)
 
-    def environment(self, node: int) -> dict[str, str]:
-        nodes = {f"n{n + 1}": f"http://127.0.0.1:{port}" for n, port in enumerate(self.ports)}
-        setting = {
-            "NODE_ID": f"n{node + 1}",
-            "NODES": nodes,
-            "SECRET": "what the nodes of the benchmarks sign with",
-            "DATA_DIR": str(self.folder / f"n{node + 1}" / "raft"),
-            "COMMIT_TIMEOUT_S": 60,
-        }
-        return super().environment(node) | {"BENCH_RAFTDJANGO": json.dumps(setting)}
-
-    def status(self, node: int) -> dict[str, Any]:
-        """What `raftctl status --json` prints, or nothing while the node does not answer."""
-        try:
-            return self.clients[node].status(timeout_s=2.0)
-        except OperationalError:
-            return {}
-
-    def node_of(self, placement: str, writer: int) -> int:
-        leader = next(
-            int(told[1:]) - 1 for node in range(3) if (told := self.status(node).get("leader"))
-        )
+    def node_of(self, placement: str, writer: int) -> str:
+        names = self.cluster.names
         if placement == "spread":
-            return writer % 3
-        return leader if placement == "leader" else (leader + 1) % 3
+            return names[writer % len(names)]
+        leader = next(found for name in names if (found := self.cluster.status(name).get("leader")))
+        return leader if placement == "leader" else names[(names.index(leader) + 1) % len(names)]
 
     def counters(self) -> dict[str, int]:
-        node = self.node_of("leader", 0)
-        status = self.status(node)
+        status = self.cluster.await_status(self.node_of("leader", 0))
         return {"commit_index": status["commit_index"], "log_syncs": status.get("log_syncs", 0)}
 
 

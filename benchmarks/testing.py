@@ -14,7 +14,8 @@ import tempfile
 from pathlib import Path
 from statistics import median
 
-from benchmarks.systems import ROOT, RaftDjango, StockSQLite, System
+from benchmarks.systems import RaftDjango, StockSQLite, System
+from tests.harness import ROOT
 
 CASES = {
     "WritesRolledBack": "`TestCase`, 9 writes",
@@ -30,7 +31,7 @@ def run(system: System, case: str) -> tuple[float, float]:
     done = subprocess.run(
         [sys.executable, "-m", "django", "test", "--failfast", f"benchmarks.project.tests.{case}"],
         # Without nodes, which tests do not need; compiled once, as packages are where they are installed.
-        env=System.environment(system, 0) | {"PYTHONDONTWRITEBYTECODE": ""},
+        env=System.environment(system, "n1") | {"PYTHONDONTWRITEBYTECODE": ""},
         cwd=ROOT,
         capture_output=True,
         text=True,

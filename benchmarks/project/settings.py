@@ -1,4 +1,4 @@
-"""Settings by environment: `BENCH_DATABASE` and `BENCH_RAFTDJANGO` are JSON."""
+"""Settings from JSON in the environment: a writer's `BENCH_DATABASE`, a node's `CLUSTER_NODE`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,12 @@ INSTALLED_APPS = [
     "rest_framework",
     "benchmarks.project",
 ]
-DATABASES = {"default": json.loads(os.environ["BENCH_DATABASE"])}
+_node = json.loads(os.environ.get("CLUSTER_NODE", "{}"))
+if "BENCH_DATABASE" in os.environ:
+    DATABASES = {"default": json.loads(os.environ["BENCH_DATABASE"])}
+else:
+    DATABASES = {"default": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _node["database"]}}
 if DATABASES["default"]["ENGINE"].startswith("raftdjango."):
     INSTALLED_APPS.append("raftdjango")
-RAFTDJANGO = json.loads(os.environ.get("BENCH_RAFTDJANGO", "{}"))
+RAFTDJANGO = _node.get("raftdjango", {})
 LOGGING_CONFIG = None

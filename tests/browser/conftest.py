@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -16,8 +15,9 @@ from typing import Any
 import pytest
 
 from demo_site.layout import Layout
+from tests.harness import ROOT
+from tests.harness.ports import free_base_port
 
-ROOT = Path(__file__).resolve().parents[2]
 ARTIFACTS = ROOT / "artifacts"
 START_TIMEOUT_S = 400
 
@@ -61,25 +61,16 @@ class Demo:
         return self.layout.site_url(node_id) + path
 
 
-def free_base_port() -> int:
-    """A base port whose six ports are free."""
-    for base_port in range(20000 + os.getpid() % 1000 * 10, 60000, 10):
-        layout = Layout(3, base_port)
-        with ExitStack() as stack:
-            try:
-                for node_id in layout.node_ids:
-                    for port in (layout.raft_port(node_id), layout.site_port(node_id)):
-                        probe = stack.enter_context(socket.socket())
-                        probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return base_port
-    raise RuntimeError("no free ports")
+def free_layout() -> Layout:
+    """Return a layout of three nodes whose six ports are reserved."""
+    zero = Layout(3, base_port=0)
+    offsets = [port(node) for node in zero.node_ids for port in (zero.raft_port, zero.site_port)]
+    return Layout(3, free_base_port(*offsets))
 
 
 @pytest.fixture(scope="module")
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
-    running = Demo(tmp_path_factory.mktemp("demo"), Layout(3, free_base_port()))
+    running = Demo(tmp_path_factory.mktemp("demo"), free_layout())
     try:
         running.start()
         yield running

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import Cluster
 from tests.cluster.sites import Site
+from tests.harness import Cluster, releases
 
 _cases = itertools.count(1)
 
@@ -24,19 +24,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def bare_cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Three nodes, not started; every test ends with equal databases on the nodes that run."""
     # Generous: starting a node takes seconds where processors are shared.
-    cluster = Cluster(tmp_path, COMMIT_TIMEOUT_S=30)
-    try:
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         yield cluster
-    finally:
-        cluster.close()
 
 
 @pytest.fixture
 def cluster(bare_cluster: Cluster) -> Iterator[Cluster]:
     """Three running nodes with the project's tables."""
-    bare_cluster.start()
-    bare_cluster.leader()
-    bare_cluster.worker("n1").call("migrate")
+    bare_cluster.start_and_migrate()
     yield bare_cluster
     bare_cluster.assert_equal()
     bare_cluster.assert_quiet_logs()
@@ -45,16 +40,10 @@ def cluster(bare_cluster: Cluster) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three running nodes with the project's tables, for tests that leave them in good health."""
-    cluster = Cluster(tmp_path_factory.mktemp("running"), COMMIT_TIMEOUT_S=30)
-    try:
-        cluster.start()
-        cluster.leader()
-        cluster.worker("n1").call("migrate")
-        cluster.assert_equal()
+    with Cluster(tmp_path_factory.mktemp("running"), COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.start_and_migrate()
         yield cluster
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
 
 
 @pytest.fixture
@@ -71,16 +60,15 @@ def running_site(
 ) -> Iterator[Site]:
     """One site serves all tests of a module, whose `SETTINGS` it has."""
     settings = getattr(request.module, "SETTINGS", {})
-    cluster = Cluster(tmp_path_factory.mktemp("site"), COMMIT_TIMEOUT_S=30, **settings)
-    cluster.django_settings = "tests.cluster.project.ordinary"
-    try:
-        cluster.start()
-        cluster.worker(cluster.leader()).call("migrate")
-        cluster.dismiss_workers()  # A process that has migrated is no ordinary one.
+    with Cluster(
+        tmp_path_factory.mktemp("site"),
+        COMMIT_TIMEOUT_S=30,
+        **settings,
+        django_settings="tests.cluster.project.ordinary",
+    ) as cluster:
+        cluster.start_and_migrate()
         yield Site(cluster)
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
 
 
 @pytest.fixture
@@ -91,6 +79,12 @@ def site(request: pytest.FixtureRequest, running_site: Site) -> Iterator[Site]:
     if request.session.testsfailed > failed:
         running_site.dismiss_workers()  # They may still be at it, and would answer the next test.
     running_site.cluster.assert_equal()
+
+
+@pytest.fixture(scope="session")
+def former(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The sources of the release of level 1."""
+    return releases.unpack(releases.LEVEL_1, tmp_path_factory.mktemp("former"))
 
 
 @pytest.fixture

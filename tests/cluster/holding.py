@@ -8,9 +8,9 @@ from pathlib import Path
 
 from django.db import connection, transaction
 
-from raftdjango import transaction as replicated
 from raftdjango.locks import HeldLock, lock
 from raftdjango.models import LockPlace
+from raftdjango.transaction import transaction_mode
 from tests.cluster.project.models import Account, Item
 
 _open = ExitStack()
@@ -20,7 +20,7 @@ _held: dict[str, HeldLock] = {}
 def enter(mode: str = "", timeout: float | None = None) -> None:
     """Begin a block, in the mode of the settings unless one is given."""
     if mode:
-        _open.enter_context(replicated.transaction_mode(mode, timeout=timeout))
+        _open.enter_context(transaction_mode(mode, timeout=timeout))
     _open.enter_context(transaction.atomic())
 
 

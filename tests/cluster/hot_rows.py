@@ -7,7 +7,6 @@ acknowledged.  Only a `CommitUncertain` may have counted or not.
 from __future__ import annotations
 
 import argparse
-import os
 import random
 import shutil
 import sys
@@ -16,12 +15,9 @@ import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import django
-
-if TYPE_CHECKING:
-    from tests.cluster.harness import Cluster
+from tests.harness import Cluster
 
 PROCESSES_PER_NODE = 2
 UNCERTAIN = "CommitUncertain"
@@ -99,15 +95,11 @@ def run(
     kill_every_s: float | None = None,
 ) -> Report:
     """Have clients at it on a new cluster; its databases are equal in the end."""
-    from tests.cluster.harness import Cluster
-
-    cluster = Cluster(folder, COMMIT_TIMEOUT_S=30)
-    cluster.django_settings = "tests.cluster.project.ordinary"
-    report = Report()
-    try:
-        cluster.start()
-        cluster.leader()
-        cluster.worker("n1").call("migrate")
+    with Cluster(
+        folder, COMMIT_TIMEOUT_S=30, django_settings="tests.cluster.project.ordinary"
+    ) as cluster:
+        report = Report()
+        cluster.start_and_migrate()
         cluster.worker("n1").call("make_hot_rows", rows)
         cluster.assert_equal()
         processes = len(cluster.names) * PROCESSES_PER_NODE
@@ -123,8 +115,6 @@ def run(
         cluster.assert_equal()
         report.counted = cluster.worker("n1").call("hot_counters")
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
     return report
 
 
@@ -144,8 +134,6 @@ def kill_leaders(cluster: Cluster, seconds: float, every_s: float, rng: random.R
 
 
 def main() -> int:
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
-    django.setup()
     parser = argparse.ArgumentParser(prog="python -m tests.cluster.hot_rows", description=__doc__)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--clients", type=int, default=30, help="on all three machines together")

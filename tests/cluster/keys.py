@@ -11,6 +11,7 @@ from django.contrib.auth.models import Permission
 from django.contrib.contenttypes.models import ContentType
 from django.db import IntegrityError, connection, transaction
 
+from raftdjango.consistency import last_write
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import atomic_retry
 from tests.cluster.project.models import Item
@@ -111,7 +112,7 @@ class Life:
         return f"{self.prefix}-{self.names}"
 
     def note(self, *keys: int) -> None:
-        index = connection.replication.last_index
+        index = last_write()
         self.given.extend((index, key) for key in keys)
 
     def one(self) -> None:
@@ -175,7 +176,7 @@ class Life:
                 cursor.executemany(WITH_KEYS, rows)
             else:
                 cursor.execute(WITH_KEYS + ", (%s, %s, 0)" * 3, [v for row in rows for v in row])
-            index = connection.replication.last_index
+            index = last_write()
             mine = Item.objects.filter(name__in=names[1:3]).values_list("pk", flat=True)
             self.given.extend((index, key) for key in mine)
 
@@ -230,7 +231,7 @@ class Life:
                 cursor.execute("UPDATE sqlite_sequence SET seq = 0 WHERE name = %s", [SEQUENCE])
 
         begin_anew()
-        self.resets.append(connection.replication.last_index)
+        self.resets.append(last_write())
 
 
 def live(seed: int, steps: int) -> dict[str, Any]:

@@ -44,6 +44,7 @@ class Meeting:
     def wait(self) -> None:
         self._rounds[self._number] += 1
         mine = self._rounds[self._number]
+        # `wait_until` polls too seldom to let the processes go on at the same moment.
         deadline = time.monotonic() + MEET_S_MAX
         while min(self._rounds) < mine:
             if time.monotonic() > deadline:

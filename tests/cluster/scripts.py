@@ -14,6 +14,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 from django.db.models import F
 
+from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.exceptions import NotReplicable
 from raftdjango.transaction import atomic_retry
 from tests.cluster.connecting import *  # noqa: F403
@@ -23,6 +24,7 @@ from tests.cluster.keys import *  # noqa: F403
 from tests.cluster.project.models import Account, Item, Note, Tag
 from tests.cluster.reading import *  # noqa: F403
 from tests.cluster.upgrading import *  # noqa: F403
+from tests.waiting import wait_until
 
 
 def migrate() -> None:
@@ -232,8 +234,7 @@ def swallow_everything(started_file: str, go_file: str) -> list[str]:
             except Exception as error:
                 errors.append(type(error).__name__)
             Path(started_file).touch()
-            while not Path(go_file).exists():
-                time.sleep(0.01)
+            wait_until(Path(go_file).exists, "the test to let it go on")
     return errors
 
 
@@ -244,7 +245,7 @@ def bulk(prefix: str, rows: int, size: int) -> None:
     )
 
 
-@mock.patch("raftdjango.backends.sqlite3.large_inserts.PIECES_MIN", 10**9)
+@mock.patch.object(large_inserts, "PIECES_MIN", 10**9)
 @atomic_retry
 def large_block(name: str, notes: int, size: int) -> None:
     """One entry of a little more than `notes * size` bytes."""
@@ -254,18 +255,15 @@ def large_block(name: str, notes: int, size: int) -> None:
 
 def in_pieces(name: str, notes: int, size: int, pause: str) -> None:
     """After its second piece it makes the file `pause`, and waits until that is removed."""
-    from raftdjango.backends.sqlite3 import large_inserts as pieces
-
-    account, stage = Account.objects.create(name=name), pieces.stage
+    account, stage = Account.objects.create(name=name), large_inserts.stage
 
     def with_pause(client, staged) -> None:
         stage(client, staged[:2])
         Path(pause).touch()
-        while Path(pause).exists():
-            time.sleep(0.01)
+        wait_until(lambda: not Path(pause).exists(), "the test to let it go on")
         stage(client, staged[2:])
 
-    with mock.patch.object(pieces, "stage", with_pause):
+    with mock.patch.object(large_inserts, "stage", with_pause):
         Note.objects.bulk_create(Note(account=account, text="x" * size) for _ in range(notes))
 
 

@@ -9,7 +9,8 @@ from unittest import mock
 
 import pytest
 
-from tests.cluster.harness import Cluster, Worker, wait_until
+from tests.harness import Cluster, Worker
+from tests.waiting import wait_until
 
 ROUNDS = 10
 NEVER_S = 600
@@ -48,11 +49,7 @@ class Site:
         if mode:
             options["transaction_mode"] = mode
         with mock.patch.dict(self.cluster.settings, COMMIT_TIMEOUT_S=commit_timeout_s):
-            environment = self.cluster.environment(name)
-        environment["DATABASE_OPTIONS"] = json.dumps(options)
-        worker = Worker(environment, self.folder / name / "worker.log")
-        self.cluster.workers.append(worker)
-        return worker
+            return self.cluster.worker(name, DATABASE_OPTIONS=json.dumps(options))
 
     def at_once(
         self,

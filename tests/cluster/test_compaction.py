@@ -5,15 +5,12 @@ from __future__ import annotations
 import time
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.cluster.harness import PATIENCE_S, ROOT, Cluster, Worker, wait_until
-from tests.cluster.test_faults import Writers, assert_there_once
-from tests.cluster.test_levels import former, restart
-
-__all__ = ["former"]
+from tests.cluster.writers import Writers, assert_there_once
+from tests.harness import ROOT, Cluster, Worker
+from tests.waiting import TIMEOUT_S, wait_until
 
 MIB = 1024 * 1024
 ENOUGH = 40
@@ -43,16 +40,10 @@ def log_of(cluster: Cluster, name: str) -> Path:
     return cluster.data_dir(name) / "default" / "log"
 
 
-def status(cluster: Cluster, name: str) -> dict[str, Any]:
-    found = wait_until(lambda: cluster.status(name), f"{name} to answer")
-    assert isinstance(found, dict)
-    return found
-
-
 def wait_for_compaction(cluster: Cluster, *names: str, beyond: int = 1) -> None:
     for name in names or cluster.names:
         wait_until(
-            lambda name=name: status(cluster, name)["log_first_index"] > beyond,
+            lambda name=name: cluster.await_status(name)["log_first_index"] > beyond,
             f"{name} to compact its log",
         )
 
@@ -63,7 +54,8 @@ def kill_when_written(cluster: Cluster, name: str, path: Path) -> None:
     def written() -> int:
         return path.stat().st_mtime_ns if path.exists() else 0
 
-    before, deadline = written(), time.monotonic() + PATIENCE_S
+    # `wait_until` polls too seldom to hit the moment.
+    before, deadline = written(), time.monotonic() + TIMEOUT_S
     while written() in {0, before}:
         assert time.monotonic() < deadline, f"{path} was not written"
         time.sleep(0.0005)
@@ -85,7 +77,7 @@ def test_killed_while_it_compacts(cluster: Cluster, tmp_path: Path) -> None:
     cluster.kill()
     cluster.start()
     writers.progress()
-    assert all(status(cluster, name)["log_first_index"] > 1 for name in cluster.names)
+    assert all(cluster.await_status(name)["log_first_index"] > 1 for name in cluster.names)
     acknowledged, failed = writers.finish()
     assert failed == []
     assert_there_once(cluster, acknowledged)
@@ -101,10 +93,10 @@ def test_a_member_that_was_away_for_long(cluster: Cluster, tmp_path: Path) -> No
     ballast.write(80)
     for name in ("n1", "n2"):
         wait_until(
-            lambda name=name: status(cluster, name)["log_held_up_by"] == ["n3"],
+            lambda name=name: cluster.await_status(name)["log_held_up_by"] == ["n3"],
             f"{name} to name the member that holds up the log",
         )
-        assert status(cluster, name)["log_first_index"] == 1
+        assert cluster.await_status(name)["log_first_index"] == 1
     said = cluster.manage("n1", "raftctl", "status").stdout
     assert "The log is long, since part of it is kept for n3" in said
     ballast.write(80)
@@ -112,7 +104,7 @@ def test_a_member_that_was_away_for_long(cluster: Cluster, tmp_path: Path) -> No
     writers = Writers(cluster, tmp_path, ["n1", "n2"])
     cluster.start("n3")
     wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "n3 to take a copy")
-    wait_until(lambda: (cluster.status("n3") or {}).get("ready"), "n3 to be ready")
+    cluster.await_ready("n3")
     writers.progress()
     acknowledged, failed = writers.finish()
     assert failed == []
@@ -128,8 +120,7 @@ def test_a_lost_database_is_copied_while_others_write(cluster: Cluster, tmp_path
     writers = Writers(cluster, tmp_path, ["n1", "n2"])
     writers.progress()
     cluster.kill("n3")
-    for path in cluster.database("n3").parent.glob("db.sqlite3*"):
-        path.unlink()
+    cluster.lose_database("n3")
     writers.progress()
     taken = log_of(cluster, "n3").parent / "copy.taken"
     for path in (taken, log_of(cluster, "n3") / "base"):
@@ -139,7 +130,7 @@ def test_a_lost_database_is_copied_while_others_write(cluster: Cluster, tmp_path
     cluster.start("n3")
     kill_when_written(cluster, "n1", taken)
     cluster.start("n1")
-    wait_until(lambda: (cluster.status("n3") or {}).get("ready"), "n3 to be ready")
+    cluster.await_ready("n3")
     writers.progress()
     acknowledged, failed = writers.finish()
     assert failed == []
@@ -153,16 +144,14 @@ def test_nothing_is_forgotten_while_a_member_is_of_the_former_release(
 ) -> None:
     cluster = bare_cluster
     cluster.roots = dict.fromkeys(cluster.names, former)
-    cluster.start()
-    cluster.leader()
-    cluster.worker("n1").call("migrate")
+    cluster.start_and_migrate()
     for name in ("n2", "n3"):
-        restart(cluster, name, ROOT)
+        cluster.restart_with(name, ROOT)
     ballast = Ballast(cluster, "n2")
     ballast.write(ENOUGH)
     cluster.assert_equal()
-    assert [status(cluster, name)["log_first_index"] for name in ("n2", "n3")] == [1, 1]
-    restart(cluster, "n1", ROOT)
+    assert [cluster.await_status(name)["log_first_index"] for name in ("n2", "n3")] == [1, 1]
+    cluster.restart_with("n1", ROOT)
     wait_for_compaction(cluster)
     cluster.assert_equal()
     cluster.assert_quiet_logs()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.harness import Cluster, Worker
+from tests.harness import Cluster, Worker
 
 
 @pytest.fixture

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import Cluster, WorkerError, dump, wait_until
+from tests.harness import Cluster, WorkerError, dump
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -38,11 +39,11 @@ def test_reads_cost_no_entries(cluster: Cluster) -> None:
         return len([row for row in members if row[-1]]) == len(cluster.names)
 
     wait_until(formed, "the last entries of the forming")
-    before = (cluster.status(leader) or {})["last_index"]
+    before = cluster.status(leader)["last_index"]
     for worker in workers:
         for _ in range(20):
             assert worker.call("read_value", "counted", "linearizable") == 1
-    assert (cluster.status(leader) or {})["last_index"] == before
+    assert cluster.status(leader)["last_index"] == before
 
 
 def test_a_node_without_a_majority_says_so_and_reads_what_it_has(cluster: Cluster) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from tests.cluster.harness import Cluster, wait_until
+from tests.harness import Cluster
+from tests.waiting import wait_until
 
 
 def test_every_kind_of_write_on_every_node_shows_on_the_others(shared: Cluster) -> None:
@@ -120,10 +121,8 @@ def test_a_large_block_disturbs_neither_writers_nor_the_leader(
 ) -> None:
     rows, cluster = 20_000, bare_cluster
     cluster.settings["COMMIT_TIMEOUT_S"] = 60  # others wait for its turn on a busy machine, too
-    cluster.start()
-    cluster.leader()
-    cluster.worker("n1").call("migrate")
-    term = cluster.status("n1")["term"]  # type: ignore[index]
+    cluster.start_and_migrate()
+    term = cluster.status("n1")["term"]
     stop = tmp_path / "stop"
     small = cluster.worker("n1").begin("write_until", str(stop), "small")
     cluster.worker("n2").call("bulk", "large", rows, 80)
@@ -132,5 +131,5 @@ def test_a_large_block_disturbs_neither_writers_nor_the_leader(
     assert written["failed"] == []
     cluster.assert_equal()
     assert cluster.worker("n3").call("count_items") == rows + len(written["acknowledged"])
-    assert cluster.status("n1")["term"] == term  # type: ignore[index]
+    assert cluster.status("n1")["term"] == term
     cluster.assert_quiet_logs()

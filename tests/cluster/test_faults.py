@@ -4,47 +4,12 @@ from __future__ import annotations
 
 import signal
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.cluster.harness import Cluster, Worker, WorkerError, wait_until
-
-
-class Writers:
-    """Workers that create items until told to stop."""
-
-    def __init__(self, cluster: Cluster, folder: Path, names: list[str], mark: str = "") -> None:
-        """`mark` tells the items of these writers from those of others."""
-        self._stop = folder / "stop-writers"
-        self.workers: list[Worker] = [
-            cluster.worker(name).begin("write_until", str(self._stop), f"{mark}{name}-{n}")
-            for n, name in enumerate(names)
-        ]
-        self._readers = {name: cluster.worker(name) for name in names}
-
-    def progress(self, more: int = 20) -> None:
-        """Wait until `more` items show on every node that has a writer."""
-        before = {name: reader.call("count_items") for name, reader in self._readers.items()}
-        for name, reader in self._readers.items():
-            wait_until(
-                lambda r=reader, n=name: r.call("count_items") >= before[n] + more,
-                f"{more} more items on {name}",
-            )
-
-    def finish(self) -> tuple[list[str], list[Any]]:
-        """Acknowledged names, and failures."""
-        self._stop.touch()
-        results = [worker.result() for worker in self.workers]
-        acknowledged = [name for result in results for name in result["acknowledged"]]
-        return acknowledged, [failure for result in results for failure in result["failed"]]
-
-
-def assert_there_once(cluster: Cluster, acknowledged: list[str]) -> None:
-    """Every acknowledged item is on every node; a unique name cannot be there twice."""
-    cluster.assert_equal()
-    for name in cluster.names:
-        assert set(acknowledged) <= set(cluster.worker(name).call("items"))
+from tests.cluster.writers import Writers, assert_there_once
+from tests.harness import Cluster, WorkerError
+from tests.waiting import wait_until
 
 
 def test_killed_leader_while_others_write(cluster: Cluster, tmp_path: Path) -> None:
@@ -65,9 +30,7 @@ def test_killed_leader_while_others_write(cluster: Cluster, tmp_path: Path) -> N
 def test_a_killed_leader_is_replaced_before_the_election_timeout(bare_cluster: Cluster) -> None:
     """Its connections have ended, and it takes no new ones."""
     cluster = bare_cluster
-    cluster.start()
-    cluster.leader()
-    cluster.worker("n1").call("migrate")
+    cluster.start_and_migrate()
     # The first leader was elected after the timeout; in the rest of the test no node waits it out.
     cluster.settings["ELECTION_TIMEOUT_MS"] = 600_000
     for name in [*cluster.followers(), cluster.leader()]:
@@ -136,7 +99,6 @@ def test_without_a_majority_writes_fail_in_time_and_reads_go_on(bare_cluster: Cl
     cluster = bare_cluster
     cluster.settings["COMMIT_TIMEOUT_S"] = 4
     cluster.start()
-    leader = cluster.leader()
     follower = cluster.followers()[0]
     worker = cluster.worker(follower)
     worker.call("migrate")
@@ -145,7 +107,7 @@ def test_without_a_majority_writes_fail_in_time_and_reads_go_on(bare_cluster: Cl
     with pytest.raises(WorkerError) as first:
         worker.call("create_item", "too late")
     assert first.value.kind in {"ClusterUnavailable", "CommitUncertain"}
-    wait_until(lambda: (cluster.status(follower) or {}).get("leader") is None, "no leader")
+    wait_until(lambda: cluster.await_status(follower)["leader"] is None, "no leader")
     with pytest.raises(WorkerError) as second:
         worker.call("create_item", "too late again")
     assert second.value.kind == "ClusterUnavailable"
@@ -157,7 +119,6 @@ def test_without_a_majority_writes_fail_in_time_and_reads_go_on(bare_cluster: Cl
     assert {"before", "after"} <= names
     assert "too late again" not in names
     cluster.assert_equal()
-    assert leader in cluster.names
 
 
 def test_stopped_worker_inside_a_write_block_does_not_delay_others(

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import ROOT, Cluster, WorkerError, wait_until
+from tests.harness import ROOT, Cluster, WorkerError
+from tests.waiting import wait_until
 
 STOCK = """
 import django
@@ -55,8 +56,7 @@ def stock_django(database: Path, script: str) -> str:
 @pytest.fixture(scope="module")
 def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """The way that the messages lead: from a project's file in its place to three nodes that have it."""
-    cluster = Cluster(tmp_path_factory.mktemp("files"), COMMIT_TIMEOUT_S=30)
-    try:
+    with Cluster(tmp_path_factory.mktemp("files"), COMMIT_TIMEOUT_S=30) as cluster:
         file = cluster.database("n1")
         before = file.with_name(f"{file.name}.before")
         stock_django(file, FILL)
@@ -72,8 +72,6 @@ def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         assert cluster.manage("n2", "migrate").returncode == 0
         yield cluster
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
 
 
 @pytest.fixture
@@ -235,9 +233,7 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
     assert "so it is not gone" in answered.stderr
     cluster.kill(*gone)
     for name in gone:
-        shutil.rmtree(cluster.data_dir(name))
-        for path in cluster.database(name).parent.glob("db.sqlite3*"):
-            path.unlink()
+        cluster.lose_disk(name)
     asked = cluster.manage(left, "raftctl", "recover")
     assert asked.returncode == 1
     assert f"which do not answer: {', '.join(gone)}" in asked.stdout

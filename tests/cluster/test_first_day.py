@@ -14,7 +14,8 @@ import pytest
 
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.startup import check_rights
-from tests.cluster.harness import PATIENCE_S, Cluster, wait_until
+from tests.harness import Cluster
+from tests.waiting import TIMEOUT_S, wait_until
 
 NOBODY = 65534
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
@@ -32,14 +33,9 @@ def folder() -> Iterator[Path]:
 @pytest.fixture
 def machine(folder: Path) -> Iterator[Cluster]:
     """One node with the project's tables.  What fails there fails at once, or no test would live to see it."""
-    cluster = Cluster(folder, size=1, COMMIT_TIMEOUT_S=10 * PATIENCE_S)
-    try:
-        cluster.start()
-        cluster.leader()
-        cluster.worker("n1").call("migrate")
+    with Cluster(folder, size=1, COMMIT_TIMEOUT_S=10 * TIMEOUT_S) as cluster:
+        cluster.start_and_migrate()
         yield cluster
-    finally:
-        cluster.close()
 
 
 @as_root
@@ -99,13 +95,10 @@ def give(path: Path) -> None:
     "left", ["raft", "raft/lock", "raft/default", "raft/default/log/lock", "db.sqlite3", "."]
 )
 def test_what_a_first_start_as_root_left_is_named(folder: Path, left: str) -> None:
-    cluster = Cluster(folder, size=1)
-    try:
+    with Cluster(folder, size=1) as cluster:
         cluster.start()
         cluster.leader()
         cluster.stop("n1")
-    finally:
-        cluster.close()
     files = folder / "n1"
     give(files)
     assert as_nobody(files / "db.sqlite3") == ""
@@ -127,9 +120,7 @@ def test_a_write_protected_file_is_told_from_another_users(folder: Path) -> None
 
 def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: Path) -> None:
     """After a stop of all, each would wait for itself."""
-    cluster = Cluster(tmp_path)
-    cluster.django_settings = "tests.cluster.eager.settings"
-    try:
+    with Cluster(tmp_path, django_settings="tests.cluster.eager.settings") as cluster:
         cluster.start()  # for the first time: there is no table yet
         cluster.leader()
         cluster.django_settings = "tests.cluster.project.settings"
@@ -146,13 +137,10 @@ def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: P
         assert "AppConfig.ready() of tests.cluster.eager was broken off" in cluster.log_of("n1")
         assert "this is the raftnode's own process" in cluster.log_of("n1")
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
 
 
 def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, COMMIT_TIMEOUT_S=4)
-    try:
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=4) as cluster:
         cluster.start()
         cluster.leader()
         worker = cluster.worker("n1")
@@ -173,8 +161,6 @@ def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> N
         # If n1 led, it may have the write in its log, and make it now.
         assert (status, same) == (200, cookie)
         assert value in {"first", "lost"}
-    finally:
-        cluster.close()
 
 
 def test_an_asynchronous_server_does_not_run_out_of_files(machine: Cluster) -> None:
@@ -185,8 +171,7 @@ def test_an_asynchronous_server_does_not_run_out_of_files(machine: Cluster) -> N
 
 
 def test_a_node_that_stopped_applying_is_seen_from_the_others(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
-    try:
+    with Cluster(tmp_path) as cluster:
         cluster.start()
         cluster.leader()
         worker = cluster.worker("n1")
@@ -201,26 +186,15 @@ def test_a_node_that_stopped_applying_is_seen_from_the_others(tmp_path: Path) ->
         assert "n3 is not ready: Group 'default': stopped applying: " in said
         rows = [line for line in said.splitlines() if "http://" in line]
         assert [row.endswith("not ready") for row in rows] == [False, False, True]
-    finally:
-        cluster.close()
 
 
 def test_a_node_is_ready_when_it_has_caught_up(tmp_path: Path) -> None:
     """Its load balancer would send users to a site without tables."""
-    cluster = Cluster(tmp_path)
-    try:
-        cluster.start()
-        cluster.leader()
-        cluster.worker("n1").call("migrate")
+    with Cluster(tmp_path) as cluster:
+        cluster.start_and_migrate()
         cluster.kill("n3")
-        for path in cluster.database("n3").parent.glob("db.sqlite3*"):
-            path.unlink()
+        cluster.lose_database("n3")
         cluster.worker("n1").call("given", "away", 800)
-        committed = wait_until(lambda: cluster.status("n1"), "n1 to answer")["commit_index"]
+        committed = cluster.await_status("n1")["commit_index"]
         cluster.start("n3")
-        found = wait_until(
-            lambda: (status := cluster.status("n3") or {}).get("ready") and status, "n3 to be ready"
-        )
-        assert found["applied_index"] >= committed
-    finally:
-        cluster.close()
+        assert cluster.await_ready("n3")["applied_index"] >= committed

@@ -6,7 +6,8 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from tests.cluster.harness import Cluster, wait_until
+from tests.harness import Cluster
+from tests.waiting import wait_until
 
 
 def change(cluster: Cluster, name: str, value: int) -> None:
@@ -17,8 +18,7 @@ def change(cluster: Cluster, name: str, value: int) -> None:
 
 
 def test_a_node_that_differs_makes_itself_whole(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, AUTO_RESYNC=True, VERIFY_HOURS=5 / 3600)
-    try:
+    with Cluster(tmp_path, AUTO_RESYNC=True, VERIFY_HOURS=5 / 3600) as cluster:
         cluster.start()
         cluster.leader()
         victim, other = cluster.followers()
@@ -40,7 +40,7 @@ def test_a_node_that_differs_makes_itself_whole(tmp_path: Path) -> None:
         cluster.kill(victim)
         cluster.start(victim)
         wait_until(copies, "a copy")
-        wait_until(lambda: (s := cluster.status(victim)) and s["ready"], "it to serve")
+        cluster.await_ready(victim)
         cluster.assert_equal()
         assert cluster.worker(victim).call("items", "row") == {"row": 1}
 
@@ -59,18 +59,14 @@ def test_a_node_that_differs_makes_itself_whole(tmp_path: Path) -> None:
             taken = copies()
             wait_until(
                 lambda: (
-                    ((s := cluster.status(victim)) and s["ready"])
+                    cluster.status(victim).get("ready")
                     or "again after 3 copies" in cluster.log_of(victim)
                 ),
                 "the copy to be in its place",
             )
-        status = cluster.status(victim)
-        assert status is not None
+        status = cluster.await_status(victim)
         assert not status["ready"]
         assert "raftctl resync" in status["not_ready_reason"]
-        done = cluster.manage(victim, "raftctl", "resync", "--yes")
-        assert done.returncode == 0, done.stderr
+        cluster.raftctl(victim, "resync", "--yes")
         cluster.assert_equal()
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()

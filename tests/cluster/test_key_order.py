@@ -7,8 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from raftdjango.entries import LEVEL
-from tests.cluster.harness import Cluster, Worker, wait_until
 from tests.cluster.sites import PATIENT
+from tests.harness import Cluster, Worker
+from tests.waiting import wait_until
 
 SINGLE, BLOCK = "given", "given_in_blocks"
 
@@ -16,17 +17,12 @@ SINGLE, BLOCK = "given", "given_in_blocks"
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes of one release for all tests here."""
-    cluster = Cluster(tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30, **PATIENT)
-    try:
-        cluster.start()
-        cluster.leader()
-        cluster.worker("n1").call("migrate")
-        wait_until(lambda: (cluster.status("n3") or {}).get("level") == LEVEL, "what all know")
+    with Cluster(tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30, **PATIENT) as cluster:
+        cluster.start_and_migrate()
+        wait_until(lambda: cluster.status("n3").get("level") == LEVEL, "what all know")
         yield cluster
         cluster.assert_equal()
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
 
 
 @pytest.fixture(scope="module")

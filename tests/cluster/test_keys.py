@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.harness import Cluster, Worker, WorkerError
+from tests.harness import Cluster, Worker, WorkerError
 
 HIGH = 10_000_000
 LARGEST = 2**63 - 1

@@ -2,54 +2,19 @@
 
 from __future__ import annotations
 
-import subprocess
-import tarfile
 from itertools import count
 from pathlib import Path
 
-import pytest
-
 from raftdjango.entries import LEVEL
-from tests.cluster.harness import ROOT, Cluster, Worker, wait_until
-from tests.cluster.test_faults import Writers, assert_there_once
-
-LEVEL_1 = "28e3a28"
-WITHOUT_STREAMS = "ba1aa090"
-"""Its nodes speak to each other in POST requests alone."""
-
-
-def sources_of(commit: str, folder: Path) -> Path:
-    """The sources of a former release, in `folder`."""
-    archive = folder / "sources.tar"
-    made = subprocess.run(
-        ["git", "archive", "-o", str(archive), commit], cwd=ROOT, capture_output=True, check=False
-    )
-    if made.returncode:
-        # Not a skip, which continuous integration would refuse: a shallow clone has no former release.
-        pytest.xfail(f"needs the repository with commit {commit}: {made.stderr.decode().strip()}")
-    with tarfile.open(archive) as sources:
-        sources.extractall(folder, filter="data")
-    return folder
-
-
-@pytest.fixture(scope="module")
-def former(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The sources of the release of level 1."""
-    return sources_of(LEVEL_1, tmp_path_factory.mktemp("former"))
-
+from tests.cluster.writers import Writers, assert_there_once
+from tests.harness import ROOT, Cluster, Worker, releases
+from tests.waiting import wait_until
 
 seeds = count()
 
 
-def restart(cluster: Cluster, name: str, root: Path) -> None:
-    assert cluster.stop(name) == 0
-    cluster.roots[name] = root
-    cluster.start(name)
-    cluster.leader()
-
-
 def levels(cluster: Cluster) -> set[int]:
-    return {(cluster.status(name) or {}).get("level", 1) for name in cluster.names}
+    return {cluster.await_status(name).get("level", 1) for name in cluster.names}
 
 
 def create(workers: list[Worker], what: str) -> None:
@@ -73,7 +38,7 @@ def test_nodes_are_upgraded_one_at_a_time(bare_cluster: Cluster, former: Path) -
     former_workers = [cluster.worker(name) for name in cluster.names]
     for name in cluster.names:
         assert levels(cluster) == {1}
-        restart(cluster, name, ROOT)
+        cluster.restart_with(name, ROOT)
         worker = cluster.worker(name)
         create([*former_workers, worker], f"{name} is new")
         if name != cluster.names[-1]:
@@ -86,10 +51,10 @@ def test_nodes_are_upgraded_one_at_a_time(bare_cluster: Cluster, former: Path) -
     cluster.assert_quiet_logs()
 
     # One that goes back to the former release does not take part, and says why.
-    restart(cluster, "n3", former)
+    cluster.restart_with("n3", former)
     cluster.worker("n1").call("create_item", "too new for n3")
     wait_until(lambda: "Upgrade this node" in cluster.log_of("n3"), "the reason")
-    restart(cluster, "n3", ROOT)
+    cluster.restart_with("n3", ROOT)
     cluster.assert_equal()
 
 
@@ -99,13 +64,12 @@ def test_nodes_without_streams_are_upgraded_under_load(
     cluster = bare_cluster
     sources = tmp_path / "sources"
     sources.mkdir()
-    cluster.roots = dict.fromkeys(cluster.names, sources_of(WITHOUT_STREAMS, sources))
-    cluster.start()
-    cluster.worker(cluster.leader()).call("migrate")
+    cluster.roots = dict.fromkeys(cluster.names, releases.unpack(releases.WITHOUT_STREAMS, sources))
+    cluster.start_and_migrate()
     writers = Writers(cluster, tmp_path, cluster.names)
     writers.progress()
     for name in cluster.names:
-        restart(cluster, name, ROOT)
+        cluster.restart_with(name, ROOT)
         writers.progress()
         # Large entries cross the border in both directions, too.
         for other in cluster.names:

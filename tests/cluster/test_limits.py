@@ -9,7 +9,8 @@ from pathlib import Path
 
 from raftcore.storage.wal import SEGMENT_BYTES
 from raftdjango.entries import LEVEL
-from tests.cluster.harness import PATIENCE_S, Cluster, wait_until
+from tests.harness import Cluster
+from tests.waiting import TIMEOUT_S, wait_until
 
 MIB = 1024 * 1024
 
@@ -28,7 +29,7 @@ def test_the_largest_entry_holds_no_writer_up(bare_cluster: Cluster, tmp_path: P
     stop = tmp_path / "stop"
     small = [cluster.worker(name).begin("write_until", str(stop), name) for name in (leader, other)]
     before = cluster.status(leader)
-    large.call("large_block", "large", 60, MIB, timeout_s=2 * PATIENCE_S)
+    large.call("large_block", "large", 60, MIB, timeout_s=2 * TIMEOUT_S)
     stop.touch()
     written = [worker.result() for worker in small]
     after = cluster.status(leader)
@@ -55,7 +56,7 @@ def test_pieces_outlive_the_death_of_all_nodes(bare_cluster: Cluster, tmp_path: 
     cluster, pause = bare_cluster, tmp_path / "pause"
     cluster.start()
     cluster.leader()
-    wait_until(lambda: (cluster.status("n1") or {}).get("level") == LEVEL, "the newest level")
+    wait_until(lambda: cluster.status("n1").get("level") == LEVEL, "the newest level")
     large = cluster.worker("n1")
     large.call("migrate")
     large.begin("in_pieces", "large", 60, 100_000, str(pause))
@@ -78,7 +79,7 @@ def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     cluster.start("n1", "n2")
     cluster.start("n3", file_bytes_max=MIB)
-    assert cluster.nodes["n3"].wait(PATIENCE_S) == 1
+    assert cluster.nodes["n3"].wait(TIMEOUT_S) == 1
     assert "n3/raft/default/log cannot go on: opening it failed" in cluster.log_of("n3")
 
     cluster.start("n3", file_bytes_max=SEGMENT_BYTES)
@@ -98,7 +99,7 @@ def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:
     assert "stopped applying: The database failed" in reason
 
     writer.call("large_block", "too large for a segment", 17, MIB)
-    assert cluster.nodes["n3"].wait(PATIENCE_S) == 1
+    assert cluster.nodes["n3"].wait(TIMEOUT_S) == 1
     assert "n3/raft/default/log cannot go on: writing failed" in cluster.log_of("n3")
     writer.call("create_item", "after")
 

@@ -6,21 +6,16 @@ import shutil
 from pathlib import Path
 
 from raftdjango.ops.status import Health, members
-from tests.cluster.harness import PATIENCE_S, Cluster, wait_until
-from tests.cluster.test_faults import Writers, assert_there_once
-
-
-def raftctl(cluster: Cluster, name: str, *arguments: str) -> str:
-    """What the command prints; it must succeed."""
-    done = cluster.manage(name, "raftctl", *arguments)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+from tests.cluster.writers import Writers, assert_there_once
+from tests.harness import Cluster
+from tests.waiting import TIMEOUT_S, wait_until
 
 
 def is_voter(cluster: Cluster, name: str) -> bool:
     """Whether all nodes that answer have given it a vote."""
     found = [status for each in cluster.names if (status := cluster.status(each))]
-    return all(any(row["id"] == name and row["voter"] for row in each["members"]) for each in found)
+    voters = [{row["id"] for row in each["members"] if row["voter"]} for each in found]
+    return bool(voters) and all(name in each for each in voters)
 
 
 def test_from_one_machine_to_three_and_back(bare_cluster: Cluster, tmp_path: Path) -> None:
@@ -32,12 +27,12 @@ def test_from_one_machine_to_three_and_back(bare_cluster: Cluster, tmp_path: Pat
     writers = Writers(cluster, tmp_path, ["n1"])
     writers.progress()
     cluster.start("n2", options=["--join"])
-    assert "n3 may join" in raftctl(cluster, "n1", "add", "n3", cluster.urls["n3"])
+    assert "n3 may join" in cluster.raftctl("n1", "add", "n3", cluster.urls["n3"])
     cluster.start("n3")
     for name in ("n2", "n3"):
         wait_until(lambda name=name: is_voter(cluster, name), f"{name} to have a vote")
     writers.progress()
-    assert "n3 leads now" in raftctl(cluster, "n2", "transfer", "n3")
+    assert "n3 leads now" in cluster.raftctl("n2", "transfer", "n3")
     more = Writers(cluster, tmp_path, ["n3"])
     more.progress()
     acknowledged, failed = more.finish()
@@ -47,10 +42,10 @@ def test_from_one_machine_to_three_and_back(bare_cluster: Cluster, tmp_path: Pat
     cluster.dismiss_workers()
     (tmp_path / "more").mkdir()
     writers = Writers(cluster, tmp_path / "more", ["n1"], "again-")
-    assert "no member any more" in raftctl(cluster, "n1", "remove", "n2")
-    assert "no member any more" in raftctl(cluster, "n1", "remove", "n3")
+    assert "no member any more" in cluster.raftctl("n1", "remove", "n2")
+    assert "no member any more" in cluster.raftctl("n1", "remove", "n3")
     for name in ("n2", "n3"):
-        assert cluster.nodes[name].wait(PATIENCE_S) == 1
+        assert cluster.nodes[name].wait(TIMEOUT_S) == 1
         assert "was removed from the cluster" in cluster.log_of(name)
     writers.progress()
     acknowledged, failed = writers.finish()
@@ -69,8 +64,7 @@ def test_a_lost_machine_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     wait_until(lambda: "raftctl replace n2" in cluster.log_of("n2"), "n2 to say what to do")
 
     def is_missed() -> bool:
-        status = cluster.status("n1")
-        assert status is not None
+        status = cluster.await_status("n1")
         (health,) = (each.health for each in members(status) if each.id == "n2")
         return health in {Health.SILENT, Health.UNHEARD, Health.BEHIND}
 
@@ -78,7 +72,7 @@ def test_a_lost_machine_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     refused = cluster.manage("n1", "raftctl", "remove", "n1")
     assert refused.returncode == 1
     assert "no majority" in refused.stderr
-    raftctl(cluster, "n3", "replace", "n2")
+    cluster.raftctl("n3", "replace", "n2")
     wait_until(lambda: is_voter(cluster, "n2"), "n2 to have a vote again")
     writers.progress()
     acknowledged, failed = writers.finish()

@@ -6,11 +6,13 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import Cluster, free_ports, wait_until
+from tests.harness import Cluster, Server
+from tests.waiting import wait_until
 
 UPGRADE = """
             proxy_http_version 1.1;
@@ -71,24 +73,16 @@ def proxied(
     )
     cluster = bare_cluster
     servers = ""
-    for name, port in zip(cluster.names, free_ports(len(cluster.names)), strict=True):
-        cluster.listen[name] = cluster.urls[name].removeprefix("http://")
+    for name in cluster.names:
+        port, _ = cluster.move_behind_proxy(name)
         cluster.urls[name] = f"https://127.0.0.1:{port}"
         servers += SERVER.format(port=port, target=cluster.listen[name], upgrade=request.param)
     cluster.settings["CA_FILE"] = str(folder / "ca.pem")
     (folder / "nginx.conf").write_text(NGINX.format(folder=folder, servers=servers))
-    process = subprocess.Popen(
-        [
-            nginx,
-            "-e",
-            str(folder / "error.log"),
-            "-p",
-            str(folder),
-            "-c",
-            str(folder / "nginx.conf"),
-        ]
-    )
-    try:
+    errors = folder / "error.log"
+    command = [nginx, "-e", str(errors), "-p", str(folder), "-c", str(folder / "nginx.conf")]
+    with closing(Server(command, port=port, log=errors)) as proxy:
+        proxy.start()
         cluster.start()
         yield cluster
         cluster.kill()
@@ -97,9 +91,6 @@ def proxied(
             wait_until(lambda: " 101 " in log.read_text(), "a stream, which is logged at its end")
         else:
             assert " 101 " not in log.read_text()
-    finally:
-        process.terminate()
-        process.wait()
 
 
 def test_entries_larger_than_the_proxy_takes_in_a_request(proxied: Cluster) -> None:

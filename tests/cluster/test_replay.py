@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Any
-from urllib.parse import urlsplit
 
 import pytest
 
-from tests.cluster.harness import Cluster, dump, free_ports, wait_until
 from tests.cluster.recorder import Recorder, say_again
+from tests.harness import Cluster, dump
 
 REFUSED = {401, 409}
 
@@ -20,11 +19,9 @@ def recorders(bare_cluster: Cluster) -> Iterator[dict[str, Recorder]]:
     """A recorder in front of each node."""
     found = {}
     with ExitStack() as stack:
-        for name, port in zip(bare_cluster.names, free_ports(3), strict=True):
-            bare_cluster.listen[name] = f"127.0.0.1:{port}"
-            heard_at = urlsplit(bare_cluster.urls[name]).port
-            assert heard_at
-            recorder = Recorder(heard_at, ("127.0.0.1", port))
+        for name in bare_cluster.names:
+            public, private = bare_cluster.move_behind_proxy(name)
+            recorder = Recorder(public, ("127.0.0.1", private))
             found[name] = stack.enter_context(closing(recorder))
         yield found
 
@@ -61,7 +58,7 @@ def test_recorded_connections_change_nothing(
 
     cluster.kill(follower)
     cluster.start(follower)
-    wait_until(lambda: cluster.status(follower), "the node to answer")
+    cluster.await_status(follower)
     cluster.leader()
     for request in heard[follower]:
         assert say_again(request, recorders[follower].target) in REFUSED, request[:300]

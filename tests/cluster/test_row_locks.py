@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from tests.cluster.harness import WorkerError
 from tests.cluster.sites import PATIENT, ROUNDS, Site, machines
+from tests.harness import WorkerError
 
 SETTINGS = PATIENT
 

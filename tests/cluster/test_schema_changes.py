@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import Cluster, Worker, WorkerError, dump, wait_until
+from tests.harness import Cluster, Worker, WorkerError, dump
+from tests.waiting import wait_until
 
 LAST = "0006_tidy"
 COUNT = 500
@@ -17,15 +18,15 @@ COUNT = 500
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes for all tests here: each begins with the first migration, and leaves them running."""
-    cluster = Cluster(tmp_path_factory.mktemp("evolving"), COMMIT_TIMEOUT_S=30)
-    cluster.django_settings = "tests.cluster.evolving.settings"
-    try:
+    with Cluster(
+        tmp_path_factory.mktemp("evolving"),
+        COMMIT_TIMEOUT_S=30,
+        django_settings="tests.cluster.evolving.settings",
+    ) as cluster:
         cluster.start()
         cluster.leader()
         yield cluster
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
 
 
 @pytest.fixture

@@ -13,16 +13,20 @@ from unittest import mock
 
 import pytest
 
-from tests.cluster.harness import Cluster, Worker, wait_until
+from tests.harness import Cluster, Worker
+from tests.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes for all tests here."""
-    cluster = Cluster(tmp_path_factory.mktemp("several"), COMMIT_TIMEOUT_S=30, LOCK_YIELD_MS=1000)
-    cluster.django_settings = "tests.cluster.several.settings"
-    cluster.files.append("ledger.sqlite3")
-    try:
+    with Cluster(
+        tmp_path_factory.mktemp("several"),
+        COMMIT_TIMEOUT_S=30,
+        LOCK_YIELD_MS=1000,
+        django_settings="tests.cluster.several.settings",
+    ) as cluster:
+        cluster.files.append("ledger.sqlite3")
         cluster.start()
         cluster.leader()
         cluster.worker("n1").call("migrate_aliases", "default", "ledger")
@@ -30,8 +34,6 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             cluster.worker(name).call("migrate_aliases", "plain")
         yield cluster
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import Cluster, Worker, dump
+from tests.harness import Cluster, Worker, dump
 
 SQUASH = "0001_squashed_0006_tidy"
 LAST = "0006_tidy"
@@ -19,15 +19,12 @@ RECORDED = "SELECT name FROM django_migrations WHERE app = 'evolving' ORDER BY n
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes for all tests here."""
-    cluster = Cluster(tmp_path_factory.mktemp("squashed"), COMMIT_TIMEOUT_S=30)
-    deploy(cluster, "settings")
-    try:
+    with Cluster(tmp_path_factory.mktemp("squashed"), COMMIT_TIMEOUT_S=30) as cluster:
+        deploy(cluster, "settings")
         cluster.start()
         cluster.leader()
         yield cluster
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
 
 
 @pytest.fixture

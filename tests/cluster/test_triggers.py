@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from tests.cluster.harness import Cluster
+from tests.harness import Cluster
 
 
 def test_search_and_history(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     cluster.django_settings = "tests.cluster.searching.settings"
-    cluster.start()
-    cluster.leader()
-    cluster.worker("n1").call("migrate")
+    cluster.start_and_migrate()
     workers = {name: cluster.worker(name) for name in cluster.names}
     for name, worker in workers.items():
         worker.begin("write", name, 20)

@@ -7,11 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import ROOT, Cluster, Worker, wait_until
-from tests.cluster.test_levels import LEVEL_1, restart, sources_of
-
-WITH_CLAIMS = "15bfbbd"
-"""Its workers lease keys and claim rows, values and queries."""
+from tests.harness import ROOT, Cluster, Worker, releases
+from tests.waiting import wait_until
 
 
 class Load:
@@ -46,17 +43,17 @@ class Load:
         wait_until(reached, "progress of all workers")
 
 
-@pytest.mark.parametrize("release", [WITH_CLAIMS, LEVEL_1])
+@pytest.mark.parametrize("release", [releases.BEFORE_WRITE_LOCK, releases.LEVEL_1])
 def test_no_write_fails_during_an_upgrade(
     bare_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, release: str
 ) -> None:
-    cluster, former = bare_cluster, sources_of(release, tmp_path_factory.mktemp("former"))
+    cluster, former = bare_cluster, releases.unpack(release, tmp_path_factory.mktemp("former"))
     shutil.copy(Path(__file__).with_name("upgrading.py"), former / "tests/cluster")
     with (former / "tests/cluster/scripts.py").open("a") as scripts:
         scripts.write("from tests.cluster.upgrading import *\n")
     # On a busy machine a raftnode starts more slowly than workers of the first release expect.
-    with (former / "raftdjango/client/node_down.py").open("a") as absence:
-        absence.write("GRACE_S = 30.0\n")
+    absence = former / "raftdjango/client/absence.py"
+    absence.write_text(absence.read_text() + "GRACE_S = 30.0\n")
     cluster.roots = dict.fromkeys(cluster.names, former)
     cluster.start()
     first = cluster.worker(cluster.leader())
@@ -70,7 +67,7 @@ def test_no_write_fails_during_an_upgrade(
     load.progress()
 
     for name in [*cluster.followers(), cluster.leader()]:
-        restart(cluster, name, ROOT)
+        cluster.restart_with(name, ROOT)
         load.progress()
         load.stop(name)
         load.start(name, "new")

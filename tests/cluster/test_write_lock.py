@@ -6,8 +6,9 @@ import time
 
 import pytest
 
-from tests.cluster.harness import Worker, WorkerError, wait_until
 from tests.cluster.sites import NEVER_S, Site, machines
+from tests.harness import Worker, WorkerError
+from tests.waiting import wait_until
 
 IDLE_S = 0.7
 """This is several times `LOCK_YIELD_MS`."""

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.harness import Worker, wait_until
 from tests.cluster.sites import NEVER_S, Site
-from tests.cluster.test_members import raftctl
+from tests.harness import Worker
+from tests.waiting import wait_until
 
 MODES = ["", "IMMEDIATE", "DEFERRED"]
 holders = pytest.mark.parametrize("machine", [0, 2], ids=["on a follower", "on the leader"])
@@ -113,7 +113,7 @@ def test_a_planned_change_of_leader_fails_no_block(site: Site, case: str, how: s
         assert cluster.stop(leader) == 0
     else:
         for name in (first, second):
-            assert f"{name} leads now" in raftctl(cluster, first, "transfer", name)
+            assert f"{name} leads now" in cluster.raftctl(first, "transfer", name)
     progress()
     stop.touch()
     made = sum(writer.result() for writer in writers)

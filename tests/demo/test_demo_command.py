@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,6 +20,7 @@ from django.core.management import CommandError, call_command
 from demo_site.layout import BASE_DIR, Layout, current_layout, manage_command, save_layout
 from demo_site.processes import Record, Recorded, started_at, started_by_hand, wait_for_end
 from demo_site.supervisor import Supervisor
+from tests.waiting import wait_until
 
 SLEEP = "import time; print('asleep', flush=True); time.sleep(600)"
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); " + SLEEP
@@ -87,13 +87,6 @@ def demo(**options: Any) -> str:
     out = io.StringIO()
     call_command("demo", stdout=out, no_color=True, **options)
     return out.getvalue()
-
-
-def wait_until(condition: Callable[[], bool], timeout_s: float = 60) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "never came true"
-        time.sleep(0.02)
 
 
 class TestRefusals:
@@ -264,7 +257,7 @@ class TestSupervisor:
 
     def start(self, supervisor: Supervisor, kind: str, code: str) -> Any:
         child = supervisor.start("n1", kind, "shell", "--no-imports", "-c", code)
-        wait_until(lambda: (f"n1 {kind}", "asleep") in self.said)
+        wait_until(lambda: (f"n1 {kind}", "asleep") in self.said, "the process to start")
         return child
 
     def test_sites_stop_before_nodes(self, supervisor: Supervisor) -> None:

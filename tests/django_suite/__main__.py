@@ -20,9 +20,9 @@ from pathlib import Path
 
 import django
 
+from tests.harness import ROOT
 from tests.sources import sources
 
-REPOSITORY = Path(__file__).resolve().parents[2]
 LABELS = [
     "async",
     "backends",
@@ -108,7 +108,7 @@ def command(labels: list[str], options: list[str]) -> list[str]:
 
 def environment() -> dict[str, str]:
     """The repository is to be importable from the folder of Django's tests."""
-    path = os.pathsep.join([str(REPOSITORY), os.environ.get("PYTHONPATH", "")])
+    path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     return {**os.environ, "PYTHONPATH": path}
 
 

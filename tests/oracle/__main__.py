@@ -14,7 +14,7 @@ from contextlib import closing
 from itertools import cycle
 from pathlib import Path
 
-from tests.cluster.harness import Worker
+from tests.harness import Worker
 from tests.oracle.mistakes import MISTAKES
 from tests.oracle.runner import KINDS, Run
 
@@ -30,7 +30,6 @@ def main() -> int:
     parser.add_argument("--mistake", choices=MISTAKES, default="", help="plant it in the workers")
     parser.add_argument("--judge", type=Path, help="no run: judge the folder of a round again")
     options = parser.parse_args()
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
     if options.judge:
         return judge_again(options.judge.absolute())
     kinds = [

@@ -17,20 +17,20 @@ from django.db import connection
 from django.test import override_settings
 
 from raftdjango import transaction
-from raftdjango.backends.sqlite3 import large_inserts as pieces
+from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.client.own_writes import recording
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.uncertain import Uncertain
-from raftdjango.consistency import last_write
+from raftdjango.consistency import last_write, linearizable
 from raftdjango.entries import WriteSet, decode_command
 from raftdjango.exceptions import NotReplicable
 from raftdjango.models import Outcome
-from tests.cluster.harness import PATIENCE_S
 from tests.oracle import schema
 from tests.oracle.faults import Faults
 from tests.oracle.history import Record, Round
 from tests.oracle.mistakes import MISTAKES
 from tests.oracle.program import Program
+from tests.waiting import TIMEOUT_S
 
 HINTED = {f"oracle_{name}": "id" for name in ("author", "book", "booking", "note", "sample")}
 HINTED["oracle_novel"] = "book_ptr_id"
@@ -51,15 +51,15 @@ def create() -> bool:
 
 
 def catch_up() -> None:
-    connection.ensure_connection()
-    connection.replication.client.refresh(timeout_s=PATIENCE_S)
+    with linearizable(timeout_s=TIMEOUT_S):
+        Outcome.objects.exists()
 
 
 def decide(proposal: str, expires_at_ms: int) -> int | None:
     """Answer the log index of a proposal, or None if it will never be applied."""
     catch_up()
     uncertain = Uncertain("default", bytes.fromhex(proposal), expires_at_ms)
-    made = connection.replication.client.resolve(uncertain, timeout_s=PATIENCE_S)
+    made = transaction.resolve(str(uncertain), TIMEOUT_S)
     assert made is not None
     return Outcome.objects.get(pk=uncertain.proposal_id).log_index if made else None
 
@@ -76,7 +76,9 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> N
     with (
         override_settings(RAFTDJANGO=settings.RAFTDJANGO | SETTINGS[round_.faults]),
         # Small inserts travel in pieces too; but not where keys have to be in commit order.
-        nullcontext() if round_.faults == "none" else mock.patch.object(pieces, "PIECE_ROWS", 25),
+        nullcontext()
+        if round_.faults == "none"
+        else mock.patch.object(large_inserts, "PIECE_ROWS", 25),
         closing(sqlite3.connect(file, uri=True)) as local,
         open(journal, "a", buffering=1) as lines,  # noqa: PTH123
     ):

@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftdjango.backends.sqlite3 import commit
-from raftdjango.backends.sqlite3 import history as script
+from raftdjango.backends.sqlite3 import commit, history
 from raftdjango.entries import WriteSet
 
 
@@ -24,7 +23,7 @@ def no_reads() -> None:
 
 def careless_replay() -> None:
     """A replay does not compare its answers with those that the program got."""
-    script.Answer.holds = lambda self, now: True
+    history.Answer.holds = lambda self, now: True
 
 
 MISTAKES = {"no-reads": no_reads, "careless-replay": careless_replay}

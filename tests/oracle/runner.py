@@ -13,9 +13,10 @@ from pathlib import Path
 from random import Random
 from shutil import rmtree
 
-from tests.cluster.harness import Cluster, Worker, wait_until
+from tests.harness import Cluster
 from tests.oracle.contents import copy_for_judge
 from tests.oracle.history import AFTER, BEFORE, Record, Round, load
+from tests.waiting import wait_until
 
 KINDS = [
     ("IMMEDIATE", "none"),
@@ -41,9 +42,12 @@ class Run:
         self.folder, self.seed = folder, seed
         self.counts: Counter[str] = Counter()
         self.cluster = Cluster(
-            folder, COMMIT_TIMEOUT_S=30, ELECTION_TIMEOUT_MS=600, HEARTBEAT_MS=100
+            folder,
+            django_settings="tests.oracle.settings",
+            COMMIT_TIMEOUT_S=30,
+            ELECTION_TIMEOUT_MS=600,
+            HEARTBEAT_MS=100,
         )
-        self.cluster.django_settings = "tests.oracle.settings"
         self._nodes = [self.cluster.names[number % 3] for number in range(clients)]
         self._random = Random(seed)
         self._node_faults = cycle(NODE_FAULTS)
@@ -52,9 +56,7 @@ class Run:
     def start(self) -> None:
         cluster = self.cluster
         cluster.start()
-        stock = cluster.environment("n1") | {"CLUSTER_NODE": "{}"}
-        self._judge = Worker(stock, self.folder / "judge.log")
-        cluster.workers.append(self._judge)
+        self._judge = cluster.worker("n1", CLUSTER_NODE="{}")  # With stock SQLite.
         self._judge.call("create", str(self.folder / BEFORE))
         cluster.leader()
         self._clients = [cluster.worker(node) for node in self._nodes]
@@ -94,7 +96,7 @@ class Run:
         return wrong
 
     def _term(self) -> int:
-        return self.cluster.status(self.cluster.leader())["term"]
+        return self.cluster.await_status(self.cluster.leader())["term"]
 
     def _work(self, number: int, round_: Round, folder: Path, until: float) -> None:
         """Keep one client at work; one that was killed is followed by a new process."""
@@ -108,8 +110,7 @@ class Run:
             else:
                 return
             self.counts["killed workers"] += 1
-            self.cluster.workers.remove(client)
-            client.close()
+            self.cluster.dismiss_workers(client)
             self._clients[number] = self.cluster.worker(self._nodes[number])
 
     def _strike(self, seconds: float) -> None:

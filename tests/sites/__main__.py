@@ -14,7 +14,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from tests.cluster.harness import ROOT
+from tests.harness import ROOT
 from tests.sites.packages import installed
 from tests.sites.pages import Pages
 from tests.sites.rounds import Outcome, Round, faults, play
@@ -59,7 +59,6 @@ def main() -> int:
     sys.path.append(packages := str(installed()))
     os.environ["PYTHONPATH"] = os.pathsep.join([packages, str(ROOT)])
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"  # The harness reads settings too.
     folder = Path(tempfile.mkdtemp(prefix="sites-"))
     right = False
     try:

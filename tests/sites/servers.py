@@ -3,62 +3,37 @@
 from __future__ import annotations
 
 import os
-import signal
-import socket
-import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import requests
 
-from tests.cluster.harness import PATIENCE_S, ROOT, Cluster, free_ports, wait_until
+from tests.harness import ROOT, Cluster, Server, free_ports
 from tests.sites.user import USERS
+from tests.waiting import TIMEOUT_S
 
 SETTINGS = "tests.sites.project.settings"
 
 
-class Gunicorn:
-    """One web server with its workers."""
+class Gunicorn(Server):
+    """One web server with its workers, which is launched at once."""
 
     def __init__(self, environment: dict[str, str], workers: int, log: Path) -> None:
-        (self._port,) = free_ports(1)
-        self.url = f"http://127.0.0.1:{self._port}"
-        self._environment, self._workers, self._log = environment, workers, log
-        self.start()
-
-    def start(self) -> None:
-        options = [f"--bind=127.0.0.1:{self._port}", f"--workers={self._workers}", "--preload"]
-        options += [f"--timeout={PATIENCE_S:.0f}", "--no-control-socket"]
-        with self._log.open("ab") as log:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", "gunicorn", *options, "tests.sites.project.wsgi"],
-                cwd=ROOT,
-                env=self._environment,
-                stdout=log,
-                stderr=log,
-                process_group=0,
-            )
+        (port,) = free_ports(1)
+        self.url = f"http://127.0.0.1:{port}"
+        options = [f"--bind=127.0.0.1:{port}", f"--workers={workers}", "--preload"]
+        options += [f"--timeout={TIMEOUT_S:.0f}", "--no-control-socket"]
+        command = [sys.executable, "-m", "gunicorn", *options, "tests.sites.project.wsgi"]
+        super().__init__(command, port=port, log=log, environment=environment, cwd=ROOT)
+        self.launch()
 
     def wait(self) -> None:
         """Wait until a worker answers."""
-
-        def listens() -> bool:
-            assert self._process.poll() is None, self._log.read_text()[-3000:]
-            with socket.socket() as probe:
-                return probe.connect_ex(("127.0.0.1", self._port)) == 0
-
-        wait_until(listens, "gunicorn")
+        super().wait()
         with requests.Session() as browser:
             browser.trust_env = False
-            browser.get(f"{self.url}/admin/", allow_redirects=False, timeout=PATIENCE_S)
-
-    def kill(self) -> None:
-        if self._process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
-            self._process.wait()
+            browser.get(f"{self.url}/admin/", allow_redirects=False, timeout=TIMEOUT_S)
 
 
 class OneFile:
@@ -102,15 +77,12 @@ class ThreeNodes(OneFile):
 
     def __init__(self, folder: Path, **raftdjango: Any) -> None:
         super().__init__(folder)
-        self.cluster = Cluster(folder, **raftdjango)
-        self.cluster.django_settings = SETTINGS
+        self.cluster = Cluster(folder, django_settings=SETTINGS, **raftdjango)
         self.database = self.cluster.database("n1")
         self.cluster.start()
 
     def adopt(self, file: Path) -> None:
-        leader = self.cluster.leader()
-        done = self.cluster.manage(leader, "raftctl", "adopt", str(file))
-        assert done.returncode == 0, done.stdout + done.stderr
+        self.cluster.raftctl(self.cluster.leader(), "adopt", str(file))
         self.settle()
 
     def environments(self) -> dict[str, dict[str, str]]:
@@ -126,7 +98,6 @@ class ThreeNodes(OneFile):
         self.cluster.start(leader)
         if machine:
             self.web[leader].start()
-            self.web[leader].wait()
 
     def settle(self) -> None:
         self.cluster.leader()

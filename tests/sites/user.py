@@ -9,7 +9,7 @@ from typing import Any
 
 import requests
 
-from tests.cluster.harness import PATIENCE_S
+from tests.waiting import TIMEOUT_S
 
 USERS = 6
 
@@ -73,7 +73,7 @@ class User:
         url = self._servers[self._server % len(self._servers)] + path
         try:
             answer = self.browser.request(
-                method, url, data=form, allow_redirects=False, timeout=PATIENCE_S
+                method, url, data=form, allow_redirects=False, timeout=TIMEOUT_S
             )
         except requests.RequestException as error:
             self._server += 1

@@ -1,89 +1,49 @@
-"""Redis and RabbitMQ of the tests' own, on free ports of the loopback, which may be killed and come back."""
+"""Redis and RabbitMQ on free ports of the loopback, which a test can kill and start again."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import socket
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.cluster.harness import free_ports, wait_until
-
-PROGRAMS = f"{os.environ['PATH']}:/usr/sbin:/usr/lib/rabbitmq/bin"
+from tests.harness import Server, free_ports
 
 
-class Broker:
-    """A server with its data in a folder."""
+def find(program: str, path: str | None = None) -> str:
+    """Return the path of a program, or skip the test if it is not installed."""
+    return shutil.which(program, path=path) or pytest.skip(f"there is no {program} here")
 
-    program = ""
 
-    def __init__(self, folder: Path) -> None:
-        path = shutil.which(self.program, path=PROGRAMS)
-        if path is None:
-            pytest.skip(f"there is no {self.program} here")
-        self.path = path
-        self.folder = folder
-        self.folder.mkdir()
-        (self.port,) = free_ports(1)
-        self.process: subprocess.Popen[bytes] | None = None
+class Broker(Server):
+    """A message broker that keeps its data in a folder."""
 
-    @property
-    def settings(self) -> dict[str, Any]:
-        """Celery's, for this broker."""
-        raise NotImplementedError
-
-    def command(self) -> list[str]:
-        raise NotImplementedError
-
-    def environment(self) -> dict[str, str]:
-        return dict(os.environ)
-
-    def start(self) -> None:
-        """Start it, and wait until it answers."""
-        with (self.folder / "log").open("ab") as log:
-            self.process = subprocess.Popen(
-                self.command(),
-                cwd=self.folder,
-                env=self.environment(),
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        wait_until(self.answers, self.program)
+    settings: dict[str, Any]
+    """The settings with which Celery uses this broker."""
 
     def answers(self) -> bool:
         try:
             with socket.create_connection(("127.0.0.1", self.port), timeout=1) as connection:
-                connection.sendall(b"PING\r\nPING\r\n")  # RabbitMQ says which protocol it knows.
+                connection.sendall(b"PING\r\nPING\r\n")  # RabbitMQ answers with its protocol.
                 return bool(connection.recv(1))
         except OSError:
             return False
 
-    def kill(self) -> None:
-        """`kill -9`."""
-        if self.process is not None:
-            # Its own session: the shell that started it and what that has started.
-            os.killpg(self.process.pid, 9)
-            self.process.wait()
-            self.process = None
-
-    def close(self) -> None:
-        self.kill()
-
 
 class Redis(Broker):
-    """Every message is on disk before it is acknowledged."""
+    """A Redis that has every message on disk before it acknowledges it."""
 
-    program = "redis-server"
-
-    @property
-    def settings(self) -> dict[str, Any]:
-        return {
-            "CELERY_BROKER_URL": f"redis://127.0.0.1:{self.port}/0",
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        (port,) = free_ports(1)
+        command = [find("redis-server"), "--port", str(port), "--bind", "127.0.0.1"]
+        command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
+        super().__init__(command, port=port, log=folder / "log", cwd=folder)
+        self.settings = {
+            "CELERY_BROKER_URL": f"redis://127.0.0.1:{port}/0",
             # A killed worker's tasks come back after so many seconds, not after an hour.
             "CELERY_BROKER_TRANSPORT_OPTIONS": {
                 "visibility_timeout": 10,
@@ -92,60 +52,36 @@ class Redis(Broker):
             },
         }
 
-    def command(self) -> list[str]:
-        return [
-            *(
-                self.path,
-                "--port",
-                str(self.port),
-                "--bind",
-                "127.0.0.1",
-                "--dir",
-                str(self.folder),
-            ),
-            *("--save", "", "--appendonly", "yes", "--appendfsync", "always"),
-        ]
-
 
 class RabbitMQ(Broker):
-    """With a name server of its own, which would else outlive it."""
-
-    program = "rabbitmq-server"
+    """A RabbitMQ with its own Erlang name server; one that it started itself would outlive it."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self.names_port, self.peer_port = free_ports(2)
+        # Debian's wrapper in /usr/sbin would change the user and forget the environment.
+        program = find("rabbitmq-server", "/usr/lib/rabbitmq/bin")
+        folder.mkdir()
         (folder / "plugins").write_text("[].")
-        self.names = subprocess.Popen(
-            ["epmd", "-port", str(self.names_port), "-address", "127.0.0.1"],
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-        )
-
-    @property
-    def settings(self) -> dict[str, Any]:
-        return {"CELERY_BROKER_URL": f"amqp://guest:guest@127.0.0.1:{self.port}//"}
-
-    def command(self) -> list[str]:
-        # Not Debian's wrapper in /usr/sbin, which changes the user and forgets the environment.
-        return ["/usr/lib/rabbitmq/bin/rabbitmq-server"]
-
-    def environment(self) -> dict[str, str]:
-        return os.environ | {
-            "HOME": str(self.folder),
-            "ERL_EPMD_PORT": str(self.names_port),
-            "RABBITMQ_NODENAME": f"test{self.port}@localhost",
+        port, names_port, peer_port = free_ports(3)
+        environment = os.environ | {
+            "HOME": str(folder),
+            "ERL_EPMD_PORT": str(names_port),
+            "RABBITMQ_NODENAME": f"test{port}@localhost",
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
-            "RABBITMQ_NODE_PORT": str(self.port),
-            "RABBITMQ_DIST_PORT": str(self.peer_port),
-            "RABBITMQ_MNESIA_BASE": str(self.folder / "data"),
-            "RABBITMQ_LOG_BASE": str(self.folder),
-            "RABBITMQ_PID_FILE": str(self.folder / "pid"),
-            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self.folder / "plugins"),
+            "RABBITMQ_NODE_PORT": str(port),
+            "RABBITMQ_DIST_PORT": str(peer_port),
+            "RABBITMQ_MNESIA_BASE": str(folder / "data"),
+            "RABBITMQ_LOG_BASE": str(folder),
+            "RABBITMQ_PID_FILE": str(folder / "pid"),
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "plugins"),
             "RABBITMQ_CONF_ENV_FILE": "/dev/null",
         }
+        log = folder / "log"
+        super().__init__([program], port=port, log=log, environment=environment, cwd=folder)
+        self.settings = {"CELERY_BROKER_URL": f"amqp://guest:guest@127.0.0.1:{port}//"}
+        epmd = ["epmd", "-port", str(names_port), "-address", "127.0.0.1"]
+        self._names = Server(epmd, port=names_port, log=log)
+        self._names.start()
 
     def close(self) -> None:
         super().close()
-        self.names.kill()
-        self.names.wait()
+        self._names.close()

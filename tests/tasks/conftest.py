@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -14,18 +15,14 @@ from tests.tasks.machines import Machines
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     """Three nodes with a scheduler and a worker each, for all tests of a module: they take long to start."""
     folder = tmp_path_factory.mktemp("machines")
-    broker = Redis(folder / "redis")
-    machines = Machines(folder, broker, COMMIT_TIMEOUT_S=30)
-    try:
+    with (
+        closing(Redis(folder / "redis")) as broker,
+        Machines(folder, broker, COMMIT_TIMEOUT_S=30) as machines,
+    ):
         broker.start()
-        machines.start()
-        machines.leader()
-        machines.call("n1", "migrate")
+        machines.start_and_migrate()
         machines.run("beat")
         machines.run("worker")
         yield machines
         machines.assert_equal()
         machines.assert_quiet_logs()
-    finally:
-        machines.close()
-        broker.close()

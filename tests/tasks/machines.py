@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.harness import PATIENCE_S, ROOT, Cluster, Process, Worker, run_module, wait_until
+from tests.harness import Cluster, Process, Worker
 from tests.tasks.brokers import Broker
+from tests.waiting import TIMEOUT_S, wait_until
 
 
 class Machines(Cluster):
@@ -19,8 +19,7 @@ class Machines(Cluster):
         self.notes_file = folder / "notes"
         self.broker = broker
         """Of the processes that are started from now on."""
-        super().__init__(folder, **options)
-        self.django_settings = "tests.tasks.shop.settings"
+        super().__init__(folder, django_settings="tests.tasks.shop.settings", **options)
         self.fast: dict[str, Any] = {}
         """For `tests.tasks.shop.fast`."""
         self.processes: dict[tuple[str, str], Process] = {}
@@ -36,25 +35,24 @@ class Machines(Cluster):
     def run(self, kind: str, *names: str, options: tuple[str, ...] = ()) -> None:
         """Start `beat` or `worker` on machines, on all if none is named."""
         for name in names or self.names:
-            with (self.folder / name / f"{kind}.log").open("ab") as log:
-                self.processes[kind, name] = run_module(
-                    [
-                        *("celery", "-A", "tests.tasks.shop", kind),
-                        *("--loglevel", "INFO", *options),
-                        *(("--pidfile=",) if kind == "beat" else ("-n", name, "--concurrency=1")),
-                    ],
-                    ROOT,
-                    env=self.environment(name),
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                )
+            own = ["--pidfile="] if kind == "beat" else ["-n", name, "--concurrency=1"]
+            command = [
+                "celery",
+                "-A",
+                "tests.tasks.shop",
+                kind,
+                "--loglevel",
+                "INFO",
+                *options,
+                *own,
+            ]
+            self.processes[kind, name] = self.spawn(name, command, log=f"{kind}.log")
 
     def stop_process(self, kind: str, name: str) -> None:
         """Ask politely, and wait for its end."""
         process = self.processes.pop((kind, name))
         process.terminate()
-        process.wait(PATIENCE_S)
+        process.wait(TIMEOUT_S)
 
     def kill_process(self, kind: str, name: str) -> None:
         """`kill -9`."""
@@ -91,9 +89,3 @@ class Machines(Cluster):
             return found[1] if process and process.pid == int(found[2]) else ""
 
         return str(wait_until(living, "an active scheduler"))
-
-    def close(self) -> None:
-        for process in self.processes.values():
-            process.kill()
-            process.wait()
-        super().close()

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import wait_until
 from tests.tasks.machines import Machines
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

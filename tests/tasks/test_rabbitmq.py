@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import wait_until
 from tests.tasks.brokers import RabbitMQ
 from tests.tasks.machines import Machines
+from tests.waiting import wait_until
 
 
 @pytest.mark.cluster
 def test_no_task_is_lost_with_rabbitmq(tmp_path: Path) -> None:
-    broker = RabbitMQ(tmp_path / "rabbitmq")
-    machine = Machines(tmp_path, broker, size=1)
-    try:
-        machine.start()
-        broker.start()
-        machine.leader()
+    with (
+        closing(RabbitMQ(tmp_path / "rabbitmq")) as broker,
+        Machines(tmp_path, broker, size=1) as machine,
+    ):
+        broker.launch()
+        machine.start_and_migrate()
         worker = machine.worker("n1")
-        worker.call("migrate")
+        broker.wait()
         machine.run("worker")
         machine.run("beat")
         worker.call("send_slow", "interrupted", 2)
@@ -32,6 +33,3 @@ def test_no_task_is_lost_with_rabbitmq(tmp_path: Path) -> None:
         machine.run("worker")
         wait_until(lambda: machine.runs("meanwhile"), "the task from the outbox")
         wait_until(lambda: machine.notes("end"), "the interrupted task")
-    finally:
-        machine.close()
-        broker.close()

@@ -9,19 +9,19 @@ twice has the same id both times.
 from __future__ import annotations
 
 import argparse
-import os
 import random
 import sys
 import tempfile
 import time
 from collections import Counter
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from tests.cluster.harness import wait_until
 from tests.tasks.brokers import Redis
 from tests.tasks.machines import Machines
+from tests.waiting import wait_until
 
 EVERY_S = {"each minute": 60, "each five minutes": 300, "each 45 seconds": 45}
 """The first two as crontabs."""
@@ -151,21 +151,15 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--between-s", type=float, default=BETWEEN_S, help="from kill to kill")
     options = parser.parse_args()
-    os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        broker = Redis(folder / "redis")
-        machines = Machines(folder, broker, COMMIT_TIMEOUT_S=30)
-        try:
-            broker.start()
-            machines.start()
-            machines.leader()
-            machines.call("n1", "migrate")
-            machines.run("worker")
-            count = accelerated(machines, **vars(options))
-        finally:
-            machines.close()
-            broker.close()
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        closing(Redis(Path(folder) / "redis")) as broker,
+        Machines(Path(folder), broker, COMMIT_TIMEOUT_S=30) as machines,
+    ):
+        broker.start()
+        machines.start_and_migrate()
+        machines.run("worker")
+        count = accelerated(machines, **vars(options))
     print(
         f"{options.minutes} minutes at {options.speed} times the speed, seed {options.seed}: {count}"
     )

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import sys
 import threading
 import time
 import traceback
@@ -12,80 +10,75 @@ from pathlib import Path
 from typing import Any
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
-import django
+from django.core.wsgi import get_wsgi_application
+from django.db import IntegrityError, connection, connections, models
+
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from tests.workloads.history import UNEXPECTED, Outcome, Recorder
+from tests.workloads.kinds import WORKLOADS
+from tests.workloads.kinds.base import Client, Declined
+from tests.workloads.models import Element, Numbers
 
 PAUSE_S = 0.05
 """After a failure for want of a cluster: it would fail at once again, thousands of times."""
 
 
-class Scripts:
-    """What a process can be told to do; arguments and results are JSON."""
+def change_schema() -> int:
+    """As migrations do: each editor is one entry of the log; lost ones are done again."""
 
-    def migrate(self) -> None:
-        from django.core.management import call_command
+    field = models.IntegerField(null=True)
+    field.set_attributes_from_name("more")
+    index = models.Index(fields=["text"], name="by_text")
+    changes = [
+        lambda editor: editor.add_field(Element, field),
+        lambda editor: editor.add_index(Numbers, index),
+        lambda editor: editor.remove_field(Element, field),
+        lambda editor: editor.remove_index(Numbers, index),
+    ]
+    for change in changes:
+        while True:
+            try:
+                with connection.schema_editor() as editor:
+                    change(editor)
+            except TransactionConflict:
+                continue
+            break
+    return len(changes)
 
-        call_command("migrate", run_syncdb=True, verbosity=0)
 
-    def change_schema(self) -> int:
-        """As migrations do: each editor is one entry of the log; lost ones are done again."""
-        from django.db import connection, models
+def prepare(names: Sequence[str], seconds: float) -> None:
 
-        from raftdjango.exceptions import TransactionConflict
-        from tests.workloads.models import Element, Numbers
+    for name in names:
+        WORKLOADS[name].prepare(seconds)
 
-        field = models.IntegerField(null=True)
-        field.set_attributes_from_name("more")
-        index = models.Index(fields=["text"], name="by_text")
-        changes = [
-            lambda editor: editor.add_field(Element, field),
-            lambda editor: editor.add_index(Numbers, index),
-            lambda editor: editor.remove_field(Element, field),
-            lambda editor: editor.remove_index(Numbers, index),
-        ]
-        for change in changes:
-            while True:
-                try:
-                    with connection.schema_editor() as editor:
-                        change(editor)
-                except TransactionConflict:
-                    continue
-                break
-        return len(changes)
 
-    def prepare(self, names: Sequence[str], seconds: float) -> None:
-        from tests.workloads.kinds import WORKLOADS
+def final(names: Sequence[str]) -> dict[str, Any]:
 
-        for name in names:
-            WORKLOADS[name].prepare(seconds)
+    return {name: WORKLOADS[name].final() for name in names}
 
-    def final(self, names: Sequence[str]) -> dict[str, Any]:
-        from tests.workloads.kinds import WORKLOADS
 
-        return {name: WORKLOADS[name].final() for name in names}
+def serve(port: int) -> None:
+    """Serve the site from here on."""
 
-    def serve(self, port: int) -> None:
-        """Serve the site from here on."""
-        from django.core.wsgi import get_wsgi_application
+    server = make_server("127.0.0.1", port, get_wsgi_application(), _Server, _Quiet)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
 
-        server = make_server("127.0.0.1", port, get_wsgi_application(), _Server, _Quiet)
-        threading.Thread(target=server.serve_forever, daemon=True).start()
 
-    def run(self, orders: Sequence[dict[str, Any]], history: str, stop_file: str) -> int:
-        """Run clients until a file appears; how many operations they made."""
-        from tests.workloads.history import Recorder
+def run(orders: Sequence[dict[str, Any]], history: str, stop_file: str) -> int:
+    """Run clients until a file appears; how many operations they made."""
 
-        recorder = Recorder(Path(history))
-        counts: list[int] = []
-        threads = [
-            threading.Thread(target=_run, args=(order, recorder, Path(stop_file), counts))
-            for order in orders
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        recorder.close()
-        return sum(counts)
+    recorder = Recorder(Path(history))
+    counts: list[int] = []
+    threads = [
+        threading.Thread(target=_run, args=(order, recorder, Path(stop_file), counts))
+        for order in orders
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    recorder.close()
+    return sum(counts)
 
 
 class _Server(WSGIServer):
@@ -95,7 +88,6 @@ class _Server(WSGIServer):
         threading.Thread(target=self._answer, args=(request, client_address), daemon=True).start()
 
     def _answer(self, request: Any, client_address: Any) -> None:
-        from django.db import connections
 
         try:
             self.finish_request(request, client_address)
@@ -109,11 +101,7 @@ class _Quiet(WSGIRequestHandler):
         pass
 
 
-def _run(order: dict[str, Any], recorder: Any, stop_file: Path, counts: list[int]) -> None:
-    from django.db import connections
-
-    from tests.workloads.kinds import WORKLOADS
-    from tests.workloads.kinds.base import Client
+def _run(order: dict[str, Any], recorder: Recorder, stop_file: Path, counts: list[int]) -> None:
 
     workload = WORKLOADS[order.pop("workload")]
     client = Client(**order)
@@ -132,13 +120,8 @@ def _run(order: dict[str, Any], recorder: Any, stop_file: Path, counts: list[int
         counts.append(count)
 
 
-def _perform(workload: Any, client: Any, action: str, argument: Any) -> tuple[Any, Any, str]:
+def _perform(workload: Any, client: Client, action: str, argument: Any) -> tuple[Any, Any, str]:
     """Outcome, result and error; after an unexpected error the outcome is unknown."""
-    from django.db import IntegrityError
-
-    from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
-    from tests.workloads.history import UNEXPECTED, Outcome
-    from tests.workloads.kinds.base import Declined
 
     try:
         return Outcome.OK, workload.perform(client, action, argument), ""
@@ -148,29 +131,3 @@ def _perform(workload: Any, client: Any, action: str, argument: Any) -> tuple[An
         return Outcome.UNKNOWN, None, f"{type(error).__name__}: {error}"
     except Exception:
         return Outcome.UNKNOWN, None, f"{UNEXPECTED}{traceback.format_exc()}"
-
-
-def main() -> None:
-    django.setup()
-    scripts = Scripts()
-    _answer({"result": "ready"})
-    for line in sys.stdin:
-        name, arguments = json.loads(line)
-        try:
-            answer = {"result": getattr(scripts, name)(*arguments)}
-        except Exception as error:
-            answer = {
-                "error": type(error).__name__,
-                "message": str(error),
-                "traceback": traceback.format_exc(),
-            }
-        _answer(answer)
-
-
-def _answer(answer: dict[str, Any]) -> None:
-    sys.stdout.write(json.dumps(answer) + "\n")
-    sys.stdout.flush()
-
-
-if __name__ == "__main__":
-    main()

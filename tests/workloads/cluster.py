@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import re
-import shutil
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
-from tests.cluster.harness import Cluster, Worker, free_ports, wait_until
+from tests.harness import Cluster, Worker, free_ports
 from tests.workloads.history import Operation, read
 from tests.workloads.links import Links
 
@@ -20,22 +18,17 @@ COMMIT_TIMEOUT_S = 5
 its clients propose again what it may have had in its log."""
 
 
-class ClientProcess(Worker):
-    module = "tests.workloads.client"
-
-
 class WorkloadCluster(Cluster):
     """Three nodes, and clients that run workloads until told to stop."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder, COMMIT_TIMEOUT_S=COMMIT_TIMEOUT_S)
+        super().__init__(
+            folder, django_settings="tests.workloads.settings", COMMIT_TIMEOUT_S=COMMIT_TIMEOUT_S
+        )
         self.links = Links()
-        for name, port in zip(self.names, free_ports(len(self.names)), strict=True):
-            heard_at = urlsplit(self.urls[name]).port
-            assert heard_at
-            self.listen[name] = f"127.0.0.1:{port}"
-            self.links.listen(name, heard_at, port)
-        self.processes: dict[str, ClientProcess] = {}
+        for name in self.names:
+            self.links.listen(name, *self.move_behind_proxy(name))
+        self.processes: dict[str, Worker] = {}
         self._sites = dict(zip(self.names, free_ports(len(self.names)), strict=True))
         self._histories: list[Path] = []
         self._stop = folder / "stop"
@@ -43,18 +36,12 @@ class WorkloadCluster(Cluster):
         self._order: dict[str, Any] = {}
         self._workloads: Sequence[str] = ()
 
-    def environment(self, name: str) -> dict[str, str]:
-        return super().environment(name) | {"DJANGO_SETTINGS_MODULE": "tests.workloads.settings"}
-
     def begin(self, workloads: Sequence[str], clients: int, seed: int, seconds: float) -> None:
         """Form the cluster, make the tables and rows, and set the clients on."""
-        self.start()
-        self.leader()
+        self.start_and_migrate()
         for name in self.names:
             self.processes[name] = self._process(name)
-        first = self.processes[self.names[0]]
-        first.call("migrate")
-        first.call("prepare", workloads, seconds)
+        self.processes[self.names[0]].call("prepare", workloads, seconds)
         self.assert_equal()
         self._workloads = workloads
         self._order = {"clients": clients * len(self.names), "seed": seed, "sites": self._sites}
@@ -68,8 +55,7 @@ class WorkloadCluster(Cluster):
 
     def replace_clients(self, name: str) -> None:
         """Kill a node's clients, and set others on."""
-        self.processes[name].close()
-        self.workers.remove(self.processes[name])
+        self.dismiss_workers(self.processes[name])
         self._generation += 1
         self.processes[name] = self._process(name)
         self._set_on(name)
@@ -77,20 +63,11 @@ class WorkloadCluster(Cluster):
     def replace_machine(self, name: str) -> None:
         """A machine is gone, with its disk and its clients, and another of its name joins."""
         self.kill(name)
-        self.processes[name].process.kill()
-        self.processes[name].process.wait()
-        self._lose(name)
+        self.processes[name].kill()
+        self.lose_disk(name)
         self.start(name, options=["--join"])
-        self._await_ready(name)
+        self.await_ready(name)
         self.replace_clients(name)
-
-    def _lose(self, name: str) -> None:
-        shutil.rmtree(self.data_dir(name))
-        for path in self.database(name).parent.glob(f"{self.database(name).name}*"):
-            path.unlink()
-
-    def _await_ready(self, name: str) -> None:
-        wait_until(lambda: (status := self.status(name)) and status["ready"], f"{name} to be ready")
 
     def kill_clients(self) -> None:
         """Of all nodes; `replace_clients` sets others on."""
@@ -107,7 +84,7 @@ class WorkloadCluster(Cluster):
         self.kill_clients()
         self.assert_equal()
         backup = str(self.folder / "backup.sqlite3")
-        self.ordered(name, "backup", backup)
+        self.raftctl(name, "backup", backup)
         tries = 0
         with ThreadPoolExecutor() as pool:
             restored = None
@@ -139,29 +116,23 @@ class WorkloadCluster(Cluster):
         left = max(self.names, key=last)
         gone = [name for name in self.names if name != left]
         for name in gone:
-            self._lose(name)
-        self.ordered(left, "recover", "--yes")
+            self.lose_disk(name)
+        self.raftctl(left, "recover", "--yes")
         self.start(left)
         self.leader(left)
         self.start(*gone, options=["--join"])
         for name in self.names:
-            self._await_ready(name)
+            self.await_ready(name)
             self.replace_clients(name)
         return left
 
-    def ordered(self, name: str, *arguments: str) -> str:
-        """What `raftctl` says; it has to succeed."""
-        done = self.manage(name, "raftctl", *arguments)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
     def change_schema(self, name: str) -> int:
         """Have another process of a node do so; how many changes it was."""
-        process = ClientProcess(self.environment(name), self.folder / name / "schema.log")
+        process = self.worker(name)
         try:
             return int(process.call("change_schema"))
         finally:
-            process.close()
+            self.dismiss_workers(process)
 
     def finish(self) -> list[Operation]:
         """Let the clients end what they have begun; what all of them did."""
@@ -174,10 +145,8 @@ class WorkloadCluster(Cluster):
         """What all clients have done so far."""
         return read(self._histories)
 
-    def _process(self, name: str) -> ClientProcess:
-        log = self.folder / name / "clients.log"
-        process = ClientProcess(self.environment(name), log)
-        self.workers.append(process)
+    def _process(self, name: str) -> Worker:
+        process = self.worker(name)
         process.call("serve", self._sites[name])
         return process
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from tests.cluster.harness import wait_until
+from tests.waiting import wait_until
 from tests.workloads.cluster import WorkloadCluster
 
 Fault = Callable[[WorkloadCluster, random.Random], str]
@@ -23,11 +23,11 @@ MORE_ENTRIES = 30
 
 
 def term(cluster: WorkloadCluster, name: str) -> int:
-    return int(wait_until(lambda: cluster.status(name), f"{name} to answer")["term"])
+    return int(cluster.await_status(name)["term"])
 
 
 def committed(cluster: WorkloadCluster, name: str) -> int:
-    return int(wait_until(lambda: cluster.status(name), f"{name} to answer")["commit_index"])
+    return int(cluster.await_status(name)["commit_index"])
 
 
 def schema_version(database: Path) -> int:
@@ -39,7 +39,7 @@ def schema_version(database: Path) -> int:
 def progress(cluster: WorkloadCluster, *names: str) -> None:
     """Wait until nodes have applied more entries, which only clients make so many of."""
     for name in names:
-        before = wait_until(lambda n=name: cluster.status(n), f"{name} to answer")["applied_index"]
+        before = cluster.await_status(name)["applied_index"]
         wait_until(
             lambda n=name, b=before: (
                 (status := cluster.status(n)) and status["applied_index"] >= b + MORE_ENTRIES
@@ -205,7 +205,7 @@ def replace_machine(cluster: WorkloadCluster, rng: random.Random) -> str:
     name = rng.choice([name for name in cluster.names if name != leader])
 
     def member() -> str:
-        status = wait_until(lambda: cluster.status(leader), f"{leader} to answer")
+        status = cluster.await_status(leader)
         found = [row["member"] for row in status["members"] if row["id"] == name and row["voter"]]
         return str(found[0]) if len(found) == 1 else ""
 
@@ -235,7 +235,7 @@ def resync(cluster: WorkloadCluster, rng: random.Random) -> str:
         cluster.kill(name)
         cluster.start(name)
         assert "auth_group" in differs()
-    cluster.ordered(name, "resync", "--yes")
+    cluster.raftctl(name, "resync", "--yes")
     with closing(sqlite3.connect(f"file:{cluster.database(name)}?mode=ro", uri=True)) as found:
         assert not found.execute("SELECT * FROM auth_group").fetchall()
     return f"{name} took another's copy, since {why.partition(';')[0]}"
@@ -258,7 +258,7 @@ def recover(cluster: WorkloadCluster, rng: random.Random) -> str:
     """All machines fail; one goes on alone, and others join it."""
     before = cluster.status(cluster.leader())
     left = cluster.recover()
-    after = wait_until(lambda: cluster.status(left), f"{left} to answer")
+    after = cluster.await_status(left)
     assert before is not None
     assert after["cluster_id"] != before["cluster_id"], "it is the same cluster"
     return f"{left} went on as the cluster {after['cluster_id'][:8]}"

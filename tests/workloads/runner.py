@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.harness import Cluster
+from tests.harness import Cluster
 from tests.workloads.cluster import WorkloadCluster
 from tests.workloads.history import UNEXPECTED, Operation, Outcome, load, write
 from tests.workloads.kinds import WORKLOADS

@@ -8,7 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.cluster.harness import free_ports, wait_until
+from tests.harness import free_ports
+from tests.waiting import wait_until
 from tests.workloads.links import Links
 
 REQUEST = b"POST /raft/v1/default/messages HTTP/1.1\r\nauthorization: Raft 1 %s n1 - -\r\n\r\n"

@@ -14,9 +14,11 @@ from django.db import connection, migrations, transaction
 from django.db.models import F
 
 from raftdjango.backends.sqlite3 import migration_lock
+from raftdjango.client.socket import SocketClient
 from raftdjango.entries import WriteSet, decode_command
 from tests.cluster.evolving.models import Book
 from tests.cluster.scripts import *  # noqa: F403
+from tests.waiting import wait_until
 
 SLUG = "tests.cluster.evolving.migrations.0002_slug"
 CONVERT = "tests.cluster.evolving.migrations.0005_convert"
@@ -119,8 +121,7 @@ def migrate_rows(started_file: str, go_on_file: str) -> None:
     def insert(apps: Any, editor: Any) -> None:
         apps.get_model("evolving", "Book").objects.create(name="bonus", price=0)
         Path(started_file).touch()
-        while not Path(go_on_file).exists():
-            time.sleep(0.01)
+        wait_until(Path(go_on_file).exists, "the test to let it go on")
 
     with mock.patch.object(module.Migration, "operations", [migrations.RunPython(insert)]):
         migrate_to("0002")
@@ -129,16 +130,15 @@ def migrate_rows(started_file: str, go_on_file: str) -> None:
 def fences_of(command: str, *arguments: str) -> list[bool]:
     """Run a command; of each write-set, whether it is void once another has the migration lock."""
     found = []
-    client = connection.replication.client
-    propose = client.propose
+    propose = SocketClient.propose
 
-    def noting(proposal_id: bytes, encoded: bytes, **how: Any) -> Any:
+    def noting(client: SocketClient, proposal_id: bytes, encoded: bytes, **how: Any) -> Any:
         body = decode_command(encoded).body
         if isinstance(body, WriteSet):
             found.append(bool(body.fence))
-        return propose(proposal_id, encoded, **how)
+        return propose(client, proposal_id, encoded, **how)
 
-    with mock.patch.object(client, "propose", noting):
+    with mock.patch.object(SocketClient, "propose", noting):
         call_command(command, *arguments, verbosity=0)
     return found
 

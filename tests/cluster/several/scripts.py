@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +9,10 @@ from django.core.management import call_command
 from django.db import connections, transaction
 from django.test import Client
 
-from raftdjango import transaction as replicated
+from raftdjango.transaction import transaction_mode
 from tests.cluster.several import views
 from tests.cluster.several.models import Entry, Order, Visit
+from tests.waiting import wait_until
 
 
 def migrate_aliases(*aliases: str) -> None:
@@ -96,13 +96,12 @@ def lock_both(name: str, aliases: list[str], mine: str, theirs: str) -> None:
     """Write to one database, wait until another process has done the same, and write to the other."""
     first, second = ({"default": Order, "ledger": Entry}[alias] for alias in aliases)
     with (
-        replicated.transaction_mode("IMMEDIATE", using="default", timeout=600),
-        replicated.transaction_mode("IMMEDIATE", using="ledger", timeout=600),
+        transaction_mode("IMMEDIATE", using="default", timeout=600),
+        transaction_mode("IMMEDIATE", using="ledger", timeout=600),
         transaction.atomic(using=aliases[0]),
     ):
         first.objects.create(name=name)
         Path(mine).touch()
-        while not Path(theirs).exists():
-            time.sleep(0.005)
+        wait_until(Path(theirs).exists, "the test to let it go on")
         with transaction.atomic(using=aliases[1]):
             second.objects.create(name=name)

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -16,6 +15,7 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import path
 
 from tests.cluster.several.models import Entry, Order, Visit
+from tests.waiting import wait_until
 
 hooks: list[str] = []
 runs: list[str] = []
@@ -59,8 +59,7 @@ def wait(request: HttpRequest) -> None:
     started, go_on = Path(request.GET["started"]), Path(request.GET["go_on"])
     if not started.exists():
         started.touch()
-        while not go_on.exists():
-            time.sleep(0.005)
+        wait_until(go_on.exists, "the test to let it go on")
 
 
 def held(request: HttpRequest, name: str) -> HttpResponse:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.testing import creation
 
 
@@ -26,7 +25,7 @@ class LiveCreation(creation.DatabaseCreation):
         if tables:
             with connection.schema_editor() as editor:
                 for name in tables:
-                    editor.execute(f"DROP TABLE {quote(name)}")
+                    editor.execute(f"DROP TABLE {editor.quote_name(name)}")
         return self._get_test_db_name()
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.django_suite.live.run import Process, Suite
+from tests.harness import ROOT
 
-REPOSITORY = Path(__file__).resolve().parents[3]
 LABELS = [
     "admin_changelist",
     "admin_inlines",
@@ -58,7 +58,7 @@ def asked(labels: Sequence[str]) -> Sequence[str]:
 
 def suite(folder: Path, options: Sequence[str]) -> Suite:
     """Each label in a run of `runtests.py` by itself."""
-    path = os.pathsep.join([str(REPOSITORY), os.environ.get("PYTHONPATH", "")])
+    path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
 
     def process(label: str, way: str) -> Process:
         settings = f"tests.django_suite.live.{'stock' if way == 'stock' else 'settings'}"

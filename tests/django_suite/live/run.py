@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.django_suite.live.cluster import LiveCluster
-from tests.django_suite.live.equality import NotEqual
 from tests.django_suite.live.outcomes import (
     FAILED,
     OUTCOMES_VARIABLE,
@@ -22,6 +21,7 @@ from tests.django_suite.live.outcomes import (
     Outcomes,
     differences,
 )
+from tests.harness import NotEqual
 
 STOCK, LIVE = "stock", "live"
 """The two ways: on Django's own SQLite backend, and as the web worker of a node."""
@@ -81,20 +81,16 @@ def run(title: str, suite: Suite, labels: Sequence[str]) -> int:
     """Run labels on both; the exit code."""
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.django_suite.live.settings")
     home = Path(tempfile.mkdtemp(prefix="django-suite-live-"))
-    cluster = LiveCluster(home)
     results = []
-    try:
+    with LiveCluster(home) as cluster:
         cluster.start()
-        leader = cluster.leader()
-        # A follower's worker: its writes are passed on to the leader and come back through the log.
-        node = next(name for name in cluster.names if name != leader)
+        # A follower passes its worker's writes on to the leader, and gets them back in the log.
+        node = cluster.followers()[0]
         for label in labels:
             result = run_label(cluster, node, suite, label)
             results.append(result)
             print(*result.lines(), sep="\n", flush=True)
         cluster.assert_quiet_logs()
-    finally:
-        cluster.close()
     failed = [result.label for result in results if result.problems]
     entries = sum(result.live.entries.get("tests", 0) for result in results)
     passed = sum(len(result.live.of(PASSED)) for result in results)
@@ -123,7 +119,7 @@ def run_label(cluster: LiveCluster, node: str, suite: Suite, label: str) -> Resu
     result = Result(label, stock, live, time.monotonic() - began, cluster.index() - index)
     result.problems.extend(judge(stock, live, result.moved) if live.tests else [output])
     try:
-        cluster.compare()
+        cluster.assert_equal()
     except NotEqual as unequal:
         result.problems.append(str(unequal))
     return result

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import sqlite3
-from pathlib import Path
-
 import pytest
 
-from tests.django_suite.live.equality import NotEqual, Replicas
 from tests.django_suite.live.outcomes import FAILED, PASSED, SKIPPED, Outcomes, differences
 from tests.django_suite.live.run import judge
 
@@ -58,47 +54,3 @@ def test_entries_that_are_in_no_log_are_refused() -> None:
     (problem,) = judge(told(PASSED), told(PASSED, tests=5, flushes=4), moved=8)
     assert "9 entries" in problem
     assert not list(judge(told(PASSED), told(PASSED, tests=5, flushes=4), moved=9))
-
-
-@pytest.fixture
-def paths(tmp_path: Path) -> list[str]:
-    """The same database three times."""
-    paths = [str(tmp_path / f"{name}.sqlite3") for name in ("n1", "n2", "n3")]
-    for path in paths:
-        change(path, "CREATE TABLE raftdjango_state (applied_index); CREATE TABLE t (a);")
-        change(path, "INSERT INTO raftdjango_state VALUES (7); INSERT INTO t VALUES (1), (1), (2);")
-    return paths
-
-
-def change(path: str, sql: str) -> None:
-    connection = sqlite3.connect(path)
-    connection.executescript(sql)
-    connection.close()
-
-
-def test_equal_databases(paths: list[str]) -> None:
-    replicas = Replicas(paths)
-    assert replicas.compare() == 4
-    assert replicas.index() == 7
-    replicas.close()
-
-
-@pytest.mark.parametrize(
-    ("sql", "named"),
-    [
-        ("UPDATE t SET a = 3 WHERE a = 2", "t differs"),
-        ("UPDATE t SET a = '2' WHERE a = 2", "t differs"),
-        ("UPDATE t SET a = 2.0 WHERE a = 2", "t differs"),
-        ("DELETE FROM t WHERE rowid = 1", "t differs"),
-        ("INSERT INTO t VALUES (NULL)", "t differs"),
-        ("CREATE INDEX i ON t (a)", "schema differs"),
-        ("UPDATE raftdjango_state SET applied_index = 6", "have applied up to"),
-    ],
-)
-@pytest.mark.parametrize("node", [0, 1, 2])
-def test_a_node_that_differs_is_noticed(paths: list[str], node: int, sql: str, named: str) -> None:
-    change(paths[node], sql)
-    replicas = Replicas(paths)
-    with pytest.raises(NotEqual, match=named):
-        replicas.compare(patience_s=0)
-    replicas.close()

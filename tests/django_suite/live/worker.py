@@ -25,9 +25,9 @@ from raftdjango.entries import (
     decode_command,
 )
 from tests.django_suite.live.creation import LiveCreation
-from tests.django_suite.live.equality import Replicas
 from tests.django_suite.live.outcomes import Outcomes
 from tests.django_suite.live.settings import NODE
+from tests.harness import Replicas
 
 
 def commit_in_test_cases() -> None:

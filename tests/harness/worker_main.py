@@ -1,4 +1,4 @@
-"""A web worker's stand-in: calls functions of `settings.SCRIPTS` as it is told, by JSON lines."""
+"""The program of a worker process: it runs the scripts that `tests.harness.worker` asks for."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import importlib
 import json
 import sys
 import traceback
+from typing import Any
 
 import django
 from django.conf import settings
@@ -14,7 +15,7 @@ from django.conf import settings
 def main() -> None:
     django.setup()
     scripts = importlib.import_module(settings.SCRIPTS)
-    print(json.dumps({"result": "ready"}), flush=True)
+    _send({"result": "ready"})
     for line in sys.stdin:
         name, arguments = json.loads(line)
         try:
@@ -25,7 +26,12 @@ def main() -> None:
                 "message": str(error),
                 "traceback": traceback.format_exc(),
             }
-        print(json.dumps(answer), flush=True)
+        _send(answer)
+
+
+def _send(answer: dict[str, Any]) -> None:
+    sys.stdout.write(json.dumps(answer) + "\n")
+    sys.stdout.flush()
 
 
 if __name__ == "__main__":

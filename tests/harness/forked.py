@@ -1,6 +1,7 @@
-"""Processes that need no new interpreter: forked from one that has imported Django and the product.
+"""Start Python processes quickly, by forking them from one that has imported Django already.
 
-To import them takes two seconds of a processor, and a test starts a dozen processes.
+A new interpreter needs two seconds of a processor to import Django and raftdjango, and one test
+starts a dozen processes.
 """
 
 from __future__ import annotations
@@ -16,14 +17,17 @@ from multiprocessing.reduction import DupFd
 from pathlib import Path
 from typing import IO, Any
 
+ROOT = Path(__file__).resolve().parents[2]
+"""The folder of this repository."""
+
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["tests.cluster.imported"])
+_context.set_forkserver_preload(["tests.harness.preloaded"])
 
 Stream = int | IO[Any]
 
 
 class Forked:
-    """As `subprocess.Popen` with `python -m command`, of which it has what is needed here."""
+    """A forked `python -m command`, with the methods of `subprocess.Popen` that tests need."""
 
     def __init__(
         self,
@@ -37,7 +41,7 @@ class Forked:
         preexec_fn: Callable[[], object] | None = None,
     ) -> None:
         streams = [_Inherited(each) for each in (stdin, stdout, stderr)]
-        # A daemon: it does not outlive the tests.
+        # As a daemon, the process does not outlive the tests.
         self._process = _context.Process(
             target=_run, args=(command, cwd, dict(env), streams, preexec_fn), daemon=True
         )
@@ -66,8 +70,24 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
 
+Process = Forked | subprocess.Popen[bytes]
+
+
+def run_module(
+    command: Sequence[str], root: Path, *, may_fork: bool = True, **options: Any
+) -> Process:
+    """Start `python -m command` with the sources in `root`; `options` are those of `Popen`.
+
+    The sources of another release need a new interpreter. So does a benchmark that measures a
+    process' memory or the time of its start, and it passes `may_fork=False`.
+    """
+    if may_fork and root == ROOT:
+        return Forked(command, cwd=root, **options)
+    return subprocess.Popen([sys.executable, "-m", *command], cwd=root, **options)
+
+
 class _Inherited:
-    """A stream on its way to the new process, where it is a file descriptor."""
+    """A stream that is unpickled as a file descriptor in the new process."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream

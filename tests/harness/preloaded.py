@@ -1,4 +1,4 @@
-"""What processes of nodes import, as far as it needs no settings: each has its own."""
+"""The imports that forked processes inherit. None may read settings: each process has its own."""
 
 # ruff: noqa: F401
 
@@ -29,4 +29,4 @@ import raftdjango.management.commands.raftnode
 import raftdjango.middleware
 import raftdjango.node.process
 
-gc.freeze()  # or each process would look through all of it
+gc.freeze()  # Otherwise the garbage collector of each forked process would scan all of this.

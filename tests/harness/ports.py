@@ -1,0 +1,42 @@
+"""Ports of the loopback that stay free while the process that uses them is down.
+
+The ports are below 32768, which the system never gives to a socket by itself. A port is reserved by
+binding the UDP port of the same number, so tests in other processes see that it is taken.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+
+RESERVED_MAX = 100
+"""A process keeps this many reservations, and gives up older ones."""
+
+_reserved: list[int] = []
+
+
+def free_ports(count: int) -> list[int]:
+    """Reserve `count` ports and return them."""
+    return [free_base_port(0) for _ in range(count)]
+
+
+def free_base_port(*offsets: int) -> int:
+    """Reserve the ports at these offsets from one base port, and return the base port."""
+    while True:
+        base = 12_000 + secrets.randbelow(20_000 - max(offsets))
+        if all(_reserve(base + offset) for offset in offsets):
+            return base
+
+
+def _reserve(port: int) -> bool:
+    with socket.socket(type=socket.SOCK_DGRAM) as udp, socket.socket() as tcp:
+        try:
+            udp.bind(("127.0.0.1", port))
+            tcp.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        _reserved.append(udp.detach())
+    if len(_reserved) > RESERVED_MAX:
+        os.close(_reserved.pop(0))
+    return True

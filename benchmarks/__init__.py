@@ -1,1 +1,1 @@
-"""Measures this against what a user would choose instead, side by side in one run."""
+"""Benchmarks that measure raftdjango and its alternatives side by side in one run."""

@@ -1,4 +1,4 @@
-"""`python -m benchmarks`: every workload on every system, interleaved, medians of the rounds."""
+"""`python -m benchmarks` runs every workload on every system in turn, and prints the medians."""
 
 from __future__ import annotations
 

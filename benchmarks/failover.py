@@ -1,6 +1,7 @@
-"""`python -m benchmarks.failover`: how long writers wait when the leader's process is killed.
+"""`python -m benchmarks.failover` measures how long writers wait when the leader is killed.
 
-In each round a writer on each follower creates rows while the leader is killed; then it is started again.
+In each round a writer on each follower creates rows while the leader's process is killed. Then that
+node is started again.
 """
 
 from __future__ import annotations

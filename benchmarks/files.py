@@ -1,6 +1,7 @@
-"""`python -m benchmarks.files 10 200`: backup, restore and verify of databases of so many MiB, on three raftnodes.
+"""`python -m benchmarks.files 10 200` times backup, restore and verify for these sizes in MiB.
 
-One writer creates rows meanwhile; its longest wait is what the others feel.
+The commands run on three raftnodes. One writer creates rows meanwhile, and its longest wait shows
+how much a command disturbs the site.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Gives a cluster a large database, or many entries."""
+"""Fill a cluster with a large database, or with many log entries."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""`python -m benchmarks.long_log`: what a log that never ends costs, on three raftnodes.
+"""`python -m benchmarks.long_log` measures what an ever growing log costs on three raftnodes.
 
-One writer creates rows while others fill the log.  Told apart are the writes during which a node
-compacted its log, and all others.  After each round all nodes are killed and started again.  In the end a
-machine is lost, and another one takes its place while the writer goes on.
+One writer creates rows while others fill the log. Its writes during a compaction are reported apart
+from the rest. After each round all nodes are killed and started again. In the end a machine is
+lost, and another one takes its place while the writer goes on.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Starting, watching and ending the processes of a system under test."""
+"""Measure the CPU time of a process together with its descendants."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table at the end: medians over the rounds, and the ratio to PostgreSQL."""
+"""Format the final table: the medians over the rounds, and the ratio to PostgreSQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One measurement: some writers on one system for some seconds."""
+"""Take one measurement: run some writers on one system for some seconds."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Measurement:
-    """What came out.  Rates count rows, latencies calls."""
+    """What came out. Rates count rows, latencies calls."""
 
     system: str
     case: Case
@@ -77,7 +77,7 @@ class Writers:
                 raise RuntimeError(f"A writer of {system.name} failed to start.")
 
     def run(self, *, beside: bool = False) -> list[dict[str, Any]]:
-        """Have them write; their reports.  `beside`: the others go on until the first is done."""
+        """Have them write; their reports. `beside`: the others go on until the first is done."""
         try:
             for process in self._processes:
                 assert process.stdin is not None

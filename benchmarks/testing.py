@@ -1,7 +1,8 @@
-"""`python -m benchmarks.testing`: how long a project's tests take, beside stock SQLite.
+"""`python -m benchmarks.testing` times a project's tests on raftdjango and on stock SQLite.
 
-Both run the same tests, one right after the other in each round; medians of the rounds.  Processor time
-is counted, since test databases are in memory and other programs would be measured too.
+In each round both run the same tests, one right after the other, and the table shows the medians.
+It counts processor time, since test databases are in memory and wall time would include other
+programs.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def run(system: System, case: str) -> tuple[float, float]:
 
 
 def row(name: str, rounds: list[tuple[float, float]]) -> str:
-    """Of Markdown.  The ratio is taken within each round, whatever else the machine does."""
+    """Of Markdown. The ratio is taken within each round, whatever else the machine does."""
     stock, own = (median(column) for column in zip(*rounds, strict=True))
     ratio = median(own / stock for stock, own in rounds)
     return f"| {name} | {stock:.1f} | {own:.1f} | {ratio:.2f} |"

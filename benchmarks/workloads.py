@@ -1,7 +1,8 @@
-"""What a writer does, again and again; each returns the rows that it wrote.
+"""The workloads: functions that a writer calls repeatedly, and that return how many rows they
+wrote.
 
-Blocks are run again when they are lost to others', as they should be in a site; only the replicated
-backend ever asks for it.
+A transaction is retried after a conflict, as it should be in a site. Only the replicated backend
+ever raises one.
 """
 
 from __future__ import annotations

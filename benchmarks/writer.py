@@ -1,6 +1,6 @@
-"""A writer process: says `ready`, waits for a line, writes for some seconds, prints JSON.
+"""A writer process, which prints `ready`, waits for a line, writes for a while and prints JSON.
 
-After the line `beside` it goes on until its input ends.
+If the line is `beside`, the writer goes on until its input ends.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The core alone: no network, no Django; a disk only where the log on disk is what is measured."""
+"""Benchmarks of raftcore without network or Django. Only those of the log use a disk."""

@@ -1,4 +1,4 @@
-"""`python -m benchmarks.core`: the core and its log, medians of the rounds, as Markdown tables."""
+"""`python -m benchmarks.core` measures raftcore and its log, and prints Markdown tables."""
 
 from __future__ import annotations
 

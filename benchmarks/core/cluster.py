@@ -1,4 +1,4 @@
-"""A cluster in one process: messages go through the codec from one core to the next."""
+"""A cluster in one process, whose cores pass their messages to each other through the codec."""
 
 from __future__ import annotations
 

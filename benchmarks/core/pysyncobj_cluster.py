@@ -1,7 +1,7 @@
-"""The same work for PySyncObj: three nodes in one process, messages pickled from one to the next.
+"""A PySyncObj cluster in one process, whose three nodes pass pickled messages to each other.
 
-Its own way to the network pickles too, and then compresses and writes to a socket; none of that is
-here, as none of it is in our numbers.  No journal: entries are in memory on both sides.
+PySyncObj's own transport also compresses the messages and writes them to a socket. That is left out
+here, as it is for raftcore. Both keep their entries in memory.
 """
 
 from __future__ import annotations

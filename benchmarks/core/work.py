@@ -1,4 +1,4 @@
-"""What is measured; each function returns a rate or a time, of one run."""
+"""The measurements of raftcore. Each function runs once, and returns a rate or a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""What replication costs in Python at least: a write's wake-ups, bytes, syncs and rows, and nothing else.
+"""The least that replication costs in Python: the wake-ups, bytes, syncs and rows of a write.
 
-It has no elections, signatures, checksums, conflicts, retries or keys, so it is of use only as a measure.
+This system has no elections, signatures, checksums, conflicts, retries or keys, so it is useful
+only as a baseline.
 """

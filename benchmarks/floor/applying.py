@@ -1,4 +1,4 @@
-"""The bare loops between the product's backend and its applier: a write's cost if consensus cost nothing."""
+"""The floor's nodes with raftdjango's backend and applier: a write's cost without consensus."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Django's backend for SQLite, which sends its statements to `node` instead of executing them."""
+"""A Django backend for SQLite that sends its statements to a floor node, which executes them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""`python -m benchmarks.floor.node FOLDER PORT [PORT]`: a follower on one port, or the leader of two.
+"""`python -m benchmarks.floor.node FOLDER PORT [PORT]` runs one node of the floor.
 
-As raftnodes do under load, the leader waits for one follower.  The other one gets its entries, and both apply
-theirs, once in `GATHER_S`.
+With one port it is a follower that listens there; with two it leads the followers at those ports.
+Like a raftnode under load, the leader waits for one follower only. Once in `GATHER_S` the other
+follower gets its entries, and both followers apply theirs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One table of ten columns and one extra index, as the published baselines of the peers use."""
+"""One table with ten columns and one extra index, as in the benchmarks of similar systems."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests as a project has them, each many times over: `python -m benchmarks.testing` runs them."""
+"""Typical tests of a project, each repeated many times. `python -m benchmarks.testing` runs them."""
 
 from __future__ import annotations
 

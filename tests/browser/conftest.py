@@ -1,4 +1,4 @@
-"""A detached demo of three nodes, and a real Chromium to visit it with."""
+"""Fixtures that start the demo with three nodes, and a real Chromium to visit it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The demo in a real browser: what is done on one node shows on the others."""
+"""What a visitor of the demo does on one node in a real browser shows on the other nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures: a running, migrated cluster or a site, for a test or for all of a module."""
+"""Fixtures that provide a cluster or a site, for one test or for all tests of a module."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What workers do with connections: threads, children, coroutines."""
+"""Worker scripts that use database connections in threads, child processes and coroutines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scripts of workers that get into each other's way: long blocks, hot counters, steady writers."""
+"""Worker scripts that get in each other's way: long transactions, hot counters, steady writers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What workers do in tests of a project's first day."""
+"""Worker scripts for `test_first_day.py`."""
 
 from __future__ import annotations
 

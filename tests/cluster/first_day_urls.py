@@ -1,4 +1,4 @@
-"""Views for tests of a project's first day."""
+"""Views for `test_first_day.py`."""
 
 from __future__ import annotations
 

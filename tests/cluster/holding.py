@@ -1,4 +1,4 @@
-"""A block or a named lock that stays open between a worker's scripts, so that a test sets the order."""
+"""Worker scripts that leave a transaction or a named lock open, so that a test sets the order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients of `tests.cluster.hot_rows`: threads that write the same few rows by ordinary code."""
+"""The clients of `tests.cluster.hot_rows`: threads that write the same few rows by ordinary code."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def fresh_name() -> str:
     return f"fresh-{int(time.monotonic() * 2)}"
 
 
-# What clients do.  That which counts (see OPERATIONS) adds one to the row.
+# What clients do. That which counts (see OPERATIONS) adds one to the row.
 
 
 def lock_and_save(name: str) -> None:

@@ -1,7 +1,8 @@
-"""`python -m tests.cluster.hot_rows`: many clients write a few rows by ordinary code, on three nodes.
+"""`python -m tests.cluster.hot_rows` lets many clients write a few rows on three nodes.
 
-No client retries anything.  No conflict may reach one, and each row must have counted exactly what was
-acknowledged.  Only a `CommitUncertain` may have counted or not.
+The clients run ordinary code and retry nothing. No conflict may reach a client, and each row must
+have counted exactly the increments that were acknowledged. Only an increment that raised
+`CommitUncertain` may have counted or not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What workers do with keys, and which ones they were given where in the log."""
+"""Worker scripts that create rows in every way, and report their keys and log indexes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Scripts and views of ordinary Django code, which knows neither conflicts nor retries.
+"""Worker scripts and views in ordinary Django code, which knows neither conflicts nor retries.
 
-What stands under "actions" is written as on any other database.  Workers call it by `at_once`, round
-after round, each round at the same moment in all of them.
+The functions under "actions" are written as for any other database. Workers call them through
+`at_once`, which begins each round at the same moment in all workers.
 """
 
 from __future__ import annotations

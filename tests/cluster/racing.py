@@ -1,6 +1,6 @@
-"""Blocks that read, decide and write, with no constraint to save them.  `at_once` runs them.
+"""Transactions that read, decide and write, with no constraint to protect them from a race.
 
-The account of a case stands for a room, and its notes for bookings.
+`at_once` runs them. The account of a test case stands for a room, and its notes for bookings.
 """
 
 from __future__ import annotations

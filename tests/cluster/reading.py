@@ -1,4 +1,4 @@
-"""Scripts of workers that read what other nodes have written."""
+"""Worker scripts that read what other nodes have written."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What workers do on their node.  Arguments and results are JSON."""
+"""The scripts that a test can have a worker run. Their arguments and results must be JSON."""
 
 from __future__ import annotations
 

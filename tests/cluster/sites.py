@@ -24,7 +24,7 @@ machines = pytest.mark.parametrize("machines", [ONE, TWO], ids=["one machine", "
 
 
 class Site:
-    """Three machines, of which the last one leads.  To start a worker takes longer than most cases."""
+    """Three machines, of which the last one leads. To start a worker takes longer than most cases."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -61,7 +61,7 @@ class Site:
     ) -> list[list[Any]]:
         """Have a process on each machine do something at the same moment, so many times.
 
-        Return what it gave in each process.  It must raise nothing.
+        Return what it gave in each process. It must raise nothing.
         """
         workers = [
             self.worker(machine, machines[:place].count(machine), mode)

@@ -1,4 +1,4 @@
-"""The log of real nodes is compacted, by itself and whatever happens meanwhile."""
+"""Real nodes compact their logs by themselves, also while nodes are killed or away."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections that are kept, closed in the wrong moment, shared by threads, or inherited by children."""
+"""Connections work when they are kept, closed midway, shared by threads or inherited by children."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fresh reads on three machines: nothing acknowledged is missing, and nothing is written for them."""
+"""A fresh read on any of three machines sees every acknowledged write, and adds no log entry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a Django project does all day, on one node, shows on the others."""
+"""The everyday writes of a Django project on one node show on the other nodes."""
 
 from __future__ import annotations
 

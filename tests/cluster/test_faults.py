@@ -1,4 +1,4 @@
-"""Killed, paused and restarted nodes: nothing acknowledged is lost or doubled."""
+"""No acknowledged write is lost or doubled when nodes are killed, paused and restarted."""
 
 from __future__ import annotations
 

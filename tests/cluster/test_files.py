@@ -1,6 +1,7 @@
-"""The database as one file: out of a cluster and in, as an operator does it.
+"""An operator moves the database out of a cluster and into it as one file.
 
-All on one cluster, which begins with a project's database; each test leaves three members in step.
+All tests share one cluster, which begins by adopting a project's database. Each test must leave
+three members with equal databases.
 """
 
 from __future__ import annotations

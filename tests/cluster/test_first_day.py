@@ -1,4 +1,4 @@
-"""What goes wrong on a project's first day: it works, or the error at once says how it will."""
+"""A typical mistake of a project's first day does no harm, or its error says how to mend it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.fixture
 def machine(folder: Path) -> Iterator[Cluster]:
-    """One node with the project's tables.  What fails there fails at once, or no test would live to see it."""
+    """One node with the project's tables. What fails there fails at once, or no test would live to see it."""
     with Cluster(folder, size=1, COMMIT_TIMEOUT_S=10 * TIMEOUT_S) as cluster:
         cluster.start_and_migrate()
         yield cluster

@@ -1,4 +1,4 @@
-"""Many clients, few rows, ordinary code: the short form of `python -m tests.cluster.hot_rows`."""
+"""A short run of `python -m tests.cluster.hot_rows`."""
 
 from __future__ import annotations
 

@@ -33,7 +33,9 @@ def workers(running: Cluster) -> dict[str, list[Worker]]:
 
 def test_migrations_give_the_keys_of_stock_django(running: Cluster) -> None:
     """Fixtures that were made there name them."""
-    for keys in running.worker("n2").call("keys_of_migrations"):
+    content_types, permissions = running.worker("n2").call("keys_of_migrations")
+    for keys in (content_types, permissions):
+        assert keys
         assert keys == list(range(1, len(keys) + 1))
 
 

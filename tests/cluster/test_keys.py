@@ -1,4 +1,4 @@
-"""No key is given twice, by whichever process of whichever node, whatever happens to sequences."""
+"""No key is given twice by any process of any node, whatever happens to the sequences."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes of former releases beside those of this one, upgraded one at a time."""
+"""Nodes of earlier releases work beside those of this one, and are upgraded one at a time."""
 
 from __future__ import annotations
 

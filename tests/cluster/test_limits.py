@@ -1,4 +1,4 @@
-"""Entries as large as they may be, and files that may not grow."""
+"""A cluster copes with entries of the largest size, and with files that cannot grow."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Ordinary Django code waits; it does not fail.
+"""Ordinary Django code waits for other writers instead of failing.
 
-Code without any retry meets others at the same moment, on one machine and on several, while a process
-on another machine creates ten rows a second.  No conflict reaches it, and nothing that it did is lost.
+Several processes run code without any retry at the same moment, on one machine and on several,
+while a process on another machine creates ten rows a second. No conflict may reach the code, and
+none of its writes may be lost.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Nodes behind nginx, with TLS and an authority of their own."""
+"""Nodes work behind nginx, with TLS and their own certificate authority."""
 
 from __future__ import annotations
 

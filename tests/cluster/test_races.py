@@ -1,4 +1,4 @@
-"""Blocks that run at the same moment give what they give on one SQLite file: no wrong row, no error."""
+"""Concurrent transactions give the results of one SQLite file, with no wrong row and no error."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def mode(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(params=[ONE, TWO], ids=["one machine", "two machines"])
 def race(request: pytest.FixtureRequest, site: Site, case: str, mode: str) -> Race:
-    """Two processes run an action at once, round after round.  The case has an account."""
+    """Two processes run an action at once, round after round. The case has an account."""
     site.worker(0).call("create_account", case)
     return lambda action, rounds=ROUNDS: site.at_once(request.param, action, case, rounds, mode)
 

@@ -1,4 +1,4 @@
-"""An application's history of migrations, on three nodes, under load and with nodes that fail."""
+"""An application's migrations run on three nodes, under load and while nodes fail."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_the_next_one_goes_on_where_a_migration_was_killed(
     killed = evolving.worker("n1").begin("migrate_and_hang", str(started))
     wait_until(started.exists, "a migration under way")
     killed.signal(signal.SIGKILL)
-    # Its lock runs out.  What it had done is done again, as on stock SQLite.
+    # Its lock runs out. What it had done is done again, as on stock SQLite.
     evolving.worker("n2").call("migrate_to", LAST)
     books_of(evolving, "n1")
 

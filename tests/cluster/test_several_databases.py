@@ -1,7 +1,7 @@
-"""Two replicated databases and a plain one in the same requests, on three nodes.
+"""Requests on three nodes use two replicated databases and a plain one.
 
-Each replicated database is a log of its own: what is promised is that each is right by itself, and that
-nothing of a request is done twice.
+Each replicated database has its own log. So the promise is only that each is right by itself, and
+that no part of a request is done twice.
 """
 
 from __future__ import annotations

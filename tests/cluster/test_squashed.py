@@ -1,4 +1,4 @@
-"""Squashed migrations, and the commands about migrations, on three nodes that were there before them."""
+"""Squashed migrations, and Django's commands about migrations, work on an existing cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A search finds on every node what was written on one; what triggers note is noted once."""
+"""A search on any node finds what was written on one, and triggers record each change once."""
 
 from __future__ import annotations
 

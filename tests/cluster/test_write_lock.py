@@ -1,4 +1,4 @@
-"""Who has the cluster's write lock, who waits for it, and when a holder loses it."""
+"""Tests of who has the cluster's write lock, who waits for it, and when a holder loses it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Other writers go on when the holder of the write lock, a machine, the leader or the majority is lost."""
+"""Writers go on after the loss of the write lock's holder, a machine, the leader or the majority."""
 
 from __future__ import annotations
 

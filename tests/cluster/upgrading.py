@@ -1,4 +1,4 @@
-"""The load during an upgrade.  Former releases run this file too, so it uses only what they have."""
+"""The load during an upgrade. Earlier releases run this file too, so it uses only what they have."""
 
 from __future__ import annotations
 

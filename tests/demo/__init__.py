@@ -1,1 +1,1 @@
-"""The demo site."""
+"""Tests of the demo site."""

@@ -1,4 +1,4 @@
-"""The demo site's own URLs, middleware and context, on the suite's databases."""
+"""Fixtures that run the demo's URLs, middleware and templates on the test suite's databases."""
 
 from __future__ import annotations
 

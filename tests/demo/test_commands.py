@@ -1,4 +1,4 @@
-"""Commands of the demo: imports and seeds that may be run again and again."""
+"""The demo's commands that import and seed data can be run repeatedly."""
 
 from __future__ import annotations
 

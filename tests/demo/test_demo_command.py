@@ -1,4 +1,4 @@
-"""`manage.py demo`: what it refuses before anything starts, and how it treats its processes."""
+"""Tests of what `manage.py demo` refuses before it starts, and of how it treats its processes."""
 
 from __future__ import annotations
 

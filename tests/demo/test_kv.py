@@ -1,4 +1,4 @@
-"""The key-value store, as programs and people use it."""
+"""The demo's key-value store works for programs and for people."""
 
 from __future__ import annotations
 

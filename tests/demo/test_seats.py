@@ -1,4 +1,4 @@
-"""The rules of booking: whole or not at all, and never one seat twice."""
+"""A booking gets all of its seats or none, and no seat is booked twice."""
 
 from __future__ import annotations
 

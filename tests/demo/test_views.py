@@ -1,4 +1,4 @@
-"""The pages, by what a visitor sees and does."""
+"""The demo's pages, tested by what a visitor sees and does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A country, two cities, and events in them."""
+"""Test data for the demo: a country, two cities, and events in them."""
 
 from __future__ import annotations
 

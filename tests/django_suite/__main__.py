@@ -1,10 +1,12 @@
 """Run Django's own tests: `python -m tests.django_suite [labels and options of runtests.py]`.
 
-Without labels it runs those that write; `all` runs everything, in one database.  The tests are in Django's source
-distribution only, which is fetched by pip into a cache outside the repository when it is missing.
+Without labels it runs the labels whose tests write; `all` runs everything in one database. The
+tests are only in Django's source distribution, which pip fetches into a cache outside the
+repository.
 
-With `--unverified` each `TestCase` keeps its rows as SQLite writes them, as in projects' own tests; else
-every write goes the whole way, and is compared.
+By default every write goes through the applier, and its result is compared with SQLite's own. With
+`--unverified` a `TestCase` keeps its rows as SQLite writes them, as in a project's tests. With
+`--live` the tests run on a cluster of three nodes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Settings for Django's own suite.  `runtests.py` adds the rest."""
+"""The settings for Django's own suite. `runtests.py` adds the rest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a round is to be, and what its programs were told."""
+"""The conditions of a round, and the records of the answers that its programs got."""
 
 from __future__ import annotations
 

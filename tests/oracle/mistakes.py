@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 from raftdjango.backends.sqlite3 import commit, history
 from raftdjango.entries import WriteSet
@@ -18,12 +19,12 @@ def no_reads() -> None:
             command = replace(command, body=replace(command.body, reads=None))
         return encode(command, **options)
 
-    commit.encode_command = without_reads
+    mock.patch.object(commit, "encode_command", without_reads).start()
 
 
 def careless_replay() -> None:
     """A replay does not compare its answers with those that the program got."""
-    history.Answer.holds = lambda self, now: True
+    mock.patch.object(history.Answer, "holds", lambda self, now: True).start()
 
 
 MISTAKES = {"no-reads": no_reads, "careless-replay": careless_replay}

@@ -1,4 +1,4 @@
-"""Settings of a node of the oracle; without `CLUSTER_NODE`, those of the judge on stock SQLite."""
+"""The settings of a node, or without `CLUSTER_NODE` those of the judge on stock SQLite."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps that programs are made of. Each draws its arguments and returns what it was told.
+"""The steps that programs are made of. Each draws its arguments and returns the answer it got.
 
 Every query has an order, and none shows a key of `Event`, `Audit` or a many-to-many table.
 """

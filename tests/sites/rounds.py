@@ -1,4 +1,4 @@
-"""Six users on one site at once, and the judgement of what they leave."""
+"""A round lets six users use one site at once, and then judges the rows that they left."""
 
 from __future__ import annotations
 

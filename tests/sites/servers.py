@@ -1,4 +1,4 @@
-"""Where the project runs: six gunicorn workers on one stock file, or two on each of three nodes."""
+"""The two deployments: six gunicorn workers on one stock file, or two on each of three nodes."""
 
 from __future__ import annotations
 

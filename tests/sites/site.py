@@ -1,4 +1,4 @@
-"""What the users of one application do, and what must hold afterwards."""
+"""The base class that says what an application's users do, and what must hold afterwards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures: three machines with Celery."""
+"""A fixture with three machines that run Celery."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When tasks are due: found from the row alone, and none left out or given twice."""
+"""A periodic task's due times follow from its row alone, and none is left out or given twice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three machines with beat and workers: what is due runs once, whatever is killed."""
+"""On three machines with beat and workers, each due task runs once, whatever is killed."""
 
 from __future__ import annotations
 

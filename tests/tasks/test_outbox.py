@@ -1,4 +1,4 @@
-"""The outbox and the scheduler in one process: what is written when, and what becomes of errors."""
+"""Tests in one process of when the outbox and the scheduler write, and how they handle errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What people see of it: the admin's pages, the check of the broker, the schedule of maintenance."""
+"""Tests of the Celery admin pages, the system check of the broker, and the maintenance schedule."""
 
 from __future__ import annotations
 

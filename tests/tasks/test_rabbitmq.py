@@ -1,4 +1,4 @@
-"""RabbitMQ, killed with a task in the outbox and one in a worker that is killed, too."""
+"""No task is lost when RabbitMQ and a worker are killed while tasks are queued and running."""
 
 from __future__ import annotations
 

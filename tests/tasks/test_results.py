@@ -1,4 +1,4 @@
-"""Chords: one callback when all tasks are done, whatever is repeated or fails meanwhile."""
+"""A chord calls back once when all its tasks are done, even if tasks are repeated or fail."""
 
 from __future__ import annotations
 

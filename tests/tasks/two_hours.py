@@ -1,9 +1,10 @@
-"""Two hours of due times in two minutes, while scheduler, worker, broker and leader are killed in turn.
+"""Let two hours of due times pass in two minutes, while processes and the broker are killed.
 
     python -m tests.tasks.two_hours --minutes 120 --speed 60 --seed 1
 
-Which tasks were due is computed here, apart from the product.  None may be missed.  One that was sent or run
-twice has the same id both times.
+Scheduler, worker, broker and leader are killed in turn. This file computes the due times
+independently of raftdjango. None may be missed, and a task that was sent or run twice must have the
+same id both times.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Count:
 def accelerated(
     machines: Machines, *, minutes: int, speed: int, seed: int, between_s: float = BETWEEN_S
 ) -> Count:
-    """Let so many minutes pass, with kills, and count.  Schedulers must not run yet, workers must."""
+    """Let so many minutes pass, with kills, and count. Schedulers must not run yet, workers must."""
     rng = random.Random(seed)
     begin = datetime.now(UTC).replace(microsecond=0)
     end = begin + timedelta(minutes=minutes)

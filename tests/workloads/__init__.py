@@ -1,1 +1,1 @@
-"""Clients on all nodes of a real cluster, and checkers that judge what they were told."""
+"""Clients on all nodes of a real cluster, and checkers that judge the answers they got."""

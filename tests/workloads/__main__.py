@@ -1,4 +1,4 @@
-"""`python -m tests.workloads`: workloads on a new cluster of three nodes, with faults."""
+"""`python -m tests.workloads` runs workloads on a new cluster of three nodes, with faults."""
 
 from __future__ import annotations
 

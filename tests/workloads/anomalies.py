@@ -1,10 +1,10 @@
 """Which isolation level a history of list-append transactions excludes: cycles of dependencies.
 
 Names are those of Adya (1999): G0 a cycle of ww; G1c of ww and wr; G-single with one rw; G2 with
-several.  G-nonadjacent: several rw, of which no two follow each other.  A cycle that needs the order
+several. G-nonadjacent: several rw, of which no two follow each other. A cycle that needs the order
 of a session or of time has that in its name: `G-single-session`, `G2-realtime`.
 
-Snapshot isolation is judged by its definition.  Each transaction has a start, where it reads, and a
+Snapshot isolation is judged by its definition. Each transaction has a start, where it reads, and a
 commit, where it writes, and every dependency orders two of these instants:
 
     start(a)  < commit(a)
@@ -13,7 +13,7 @@ commit, where it writes, and every dependency orders two of these instants:
     commit(a) < commit(b)    a realtime b
 
 Instants in an order that satisfies all of it are an execution under snapshot isolation, and if there
-is none, there is a cycle.  For serializability start and commit are one instant.
+is none, there is a cycle. For serializability start and commit are one instant.
 """
 
 from __future__ import annotations

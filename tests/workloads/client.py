@@ -1,4 +1,4 @@
-"""A process on one node, with a thread for each client; told what to do by JSON lines, as a worker is."""
+"""The scripts of a worker that runs the clients of one node, each in its own thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real cluster, with a process of clients on each node."""
+"""The harness' cluster, with links that can be cut and a worker of clients on each node."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class WorkloadCluster(Cluster):
         return tries
 
     def recover(self) -> str:
-        """All machines fail, and one is left; which it is.  It has all that was acknowledged."""
+        """All machines fail, and one is left; which it is. It has all that was acknowledged."""
         self.kill()
         self.kill_clients()
 

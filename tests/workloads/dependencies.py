@@ -1,7 +1,7 @@
 """Transactions that append to lists and read them: which had to come before which.
 
 The idea is that of Elle (Kingsbury and Alvaro, 2020): a list that was read tells in which order its
-elements were appended, so the order of versions need not be guessed.  Elements are unique.  From
+elements were appended, so the order of versions need not be guessed. Elements are unique. From
 the lists follow
 
     ww  one transaction's element is behind another's in a list
@@ -117,7 +117,7 @@ class Inference:
 def infer(
     history: Sequence[Transaction], final: Mapping[Hashable, Elements] | None = None
 ) -> Inference:
-    """Dependencies of a history.  `final`: all lists as they are when everything has ended."""
+    """Dependencies of a history. `final`: all lists as they are when everything has ended."""
     return _Inference(history, final).run()
 
 

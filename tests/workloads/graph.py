@@ -1,4 +1,4 @@
-"""Cycles in directed graphs: where there are any, and the shortest through each knot."""
+"""Find the strongly connected parts (knots) of a directed graph, and the shortest cycle in each."""
 
 from __future__ import annotations
 

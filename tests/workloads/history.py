@@ -1,7 +1,7 @@
-"""What clients did and were told, as JSON lines: one when an operation begins, one when it ends.
+"""The history of a run as JSON lines: one when a client's operation begins, one when it ends.
 
-Times are of the monotonic clock, which all processes of a machine share.  An operation that never
-ended, or that ended without its client learning what came of it, is of unknown outcome.
+Times are those of the monotonic clock, which all processes of a machine share. An operation's
+outcome is unknown if it never ended, or if its client did not learn the outcome.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The network between the nodes, which can be cut: each node is reached through a listener of ours.
+"""Proxies in front of the nodes, through which a test can cut the link between any two nodes.
 
-What is on its way over a link that is cut waits, as it does in TCP, until the link is whole again or
-one side gives the connection up.  A connection's first request names the node at its other end.
+Data on a link that is cut waits, as it does in TCP, until the link is healed or one side closes the
+connection. The first request of a connection names the node that opened it.
 """
 
 from __future__ import annotations

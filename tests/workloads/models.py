@@ -1,4 +1,4 @@
-"""What the workloads write.  Primary keys that are given by hand belong to one client or one moment."""
+"""The workloads' tables. An explicit primary key belongs to one client or to one moment."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Faults, one after the other, each of which has to be seen to happen.
+"""The faults of a run, which happen one after the other.
 
-A fault ends with all nodes up and a leader that all of them name; each tells what is proof of it.
+Each fault checks that it has really happened, and returns a sentence with the evidence. It ends
+with all nodes up and agreeing on a leader.
 """
 
 from __future__ import annotations

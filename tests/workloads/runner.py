@@ -1,4 +1,4 @@
-"""A run: a cluster, clients, faults, the judgement of all histories, and the comparison of the databases."""
+"""A run starts a cluster and clients, injects faults, and judges the histories and databases."""
 
 from __future__ import annotations
 

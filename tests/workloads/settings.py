@@ -1,4 +1,4 @@
-"""Settings of one node under workloads: the project of the cluster tests, and the tables of ours."""
+"""The cluster tests' settings, with the workloads' tables and scripts."""
 
 from __future__ import annotations
 

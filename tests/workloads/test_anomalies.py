@@ -1,4 +1,4 @@
-"""The dependency-cycle checker on histories that are known to be good or bad."""
+"""The dependency-cycle checker is right about histories that are known to be good or bad."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.workloads.history import Outcome
 
 
 def transaction(name: str, text: str, outcome: str = "ok", session: str = "", **times: float):
-    """`ax1 rx12`: append 1 to x, read x and see 1, 2.  In another session each, if none is given."""
+    """`ax1 rx12`: append 1 to x, read x and see 1, 2. In another session each, if none is given."""
     steps = [
         Append(part[1], int(part[2:]))
         if part[0] == "a"

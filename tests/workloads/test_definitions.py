@@ -1,4 +1,4 @@
-"""The dependency-cycle checker against the definitions of the isolation levels, tried out in full."""
+"""The dependency-cycle checker agrees with a brute-force search by the levels' definitions."""
 
 from __future__ import annotations
 

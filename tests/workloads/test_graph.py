@@ -1,4 +1,4 @@
-"""Cycles in graphs, against the plain definition."""
+"""The search for cycles in graphs agrees with the plain definition."""
 
 from __future__ import annotations
 

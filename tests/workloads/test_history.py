@@ -1,4 +1,4 @@
-"""Histories as JSON lines."""
+"""Histories are written and read back as JSON lines."""
 
 from __future__ import annotations
 

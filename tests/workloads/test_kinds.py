@@ -1,4 +1,4 @@
-"""The judgements of the workloads on histories that are known to be good or bad."""
+"""The workloads' judges are right about histories that are known to be good or bad."""
 
 from __future__ import annotations
 

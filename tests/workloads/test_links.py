@@ -1,4 +1,4 @@
-"""Links between nodes that can be cut."""
+"""A link between nodes holds data back while it is cut, and delivers it when it is healed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All workloads at once on one cluster, for a short while, with faults; each is judged by itself."""
+"""All workloads run briefly on one cluster with faults, and each is judged by itself."""
 
 from __future__ import annotations
 

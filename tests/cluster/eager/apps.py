@@ -1,4 +1,4 @@
-"""An application that writes a row, and reads what is fresh, whenever a process starts."""
+"""An application that writes a row and makes a fresh read whenever a process starts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""As the project's, with an application that needs the database to start."""
+"""The cluster tests' settings, with an application that needs the database to start."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Views whose forms ask the database when they are imported."""
+"""Views whose forms query the database when they are imported."""
 
 from __future__ import annotations
 

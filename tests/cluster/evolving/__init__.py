@@ -1,1 +1,1 @@
-"""An application with a history: its migrations do what real ones do."""
+"""An application with a series of migrations like those of a real project."""

@@ -1,4 +1,4 @@
-"""As they are after the last migration."""
+"""The models as they are after the last migration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What workers do on the application that evolves.  Arguments and results are JSON."""
+"""Worker scripts that migrate the evolving application and use its tables."""
 
 from __future__ import annotations
 
@@ -95,9 +95,9 @@ def migrate_and_fail() -> None:
         migrate_to("0002")
 
 
+@mock.patch.object(migration_lock, "LEASE_MS", 2000)
 def migrate_and_hang(started_file: str) -> None:
     """Stop for good between the steps of the migration that is not atomic."""
-    migration_lock.LEASE_MS = 2000
     module = importlib.import_module(CONVERT)
 
     def hang(apps: Any, editor: Any) -> None:
@@ -113,9 +113,9 @@ def migrate_and_hang(started_file: str) -> None:
         migrate_to("0005")
 
 
+@mock.patch.object(migration_lock, "LEASE_MS", 1000)
 def migrate_rows(started_file: str, go_on_file: str) -> None:
-    """A migration without conflicts: it inserts a row.  Half-way it waits for a file."""
-    migration_lock.LEASE_MS = 1000
+    """A migration without conflicts: it inserts a row. Half-way it waits for a file."""
     module = importlib.import_module(SLUG)
 
     def insert(apps: Any, editor: Any) -> None:

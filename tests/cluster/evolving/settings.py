@@ -1,4 +1,4 @@
-"""The cluster tests' project, with the application that evolves."""
+"""The cluster tests' settings, with the evolving application."""
 
 from tests.cluster.project.settings import *  # noqa: F403
 

@@ -1,4 +1,4 @@
-"""A little of everything that the ORM can write."""
+"""Models with a little of everything that the ORM can write."""
 
 from __future__ import annotations
 

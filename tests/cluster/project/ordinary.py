@@ -1,4 +1,4 @@
-"""Settings of ordinary sites: a request is a block, and a process may choose how its blocks begin."""
+"""The settings of an ordinary site, with `ATOMIC_REQUESTS` and `OPTIONS` from the environment."""
 
 from __future__ import annotations
 

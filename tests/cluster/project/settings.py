@@ -1,4 +1,4 @@
-"""Settings of one node; the harness passes them as JSON in `CLUSTER_NODE`."""
+"""The settings of one node, whose own values the harness passes as JSON in `CLUSTER_NODE`."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""An application that searches its notes, and whose database keeps a history of them."""
+"""An application with full-text search, whose triggers also keep a history of changes."""

@@ -1,4 +1,4 @@
-"""Notes; index and history are filled by triggers."""
+"""The searched model and its history. Triggers fill the history and the full-text index."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What workers do with pages."""
+"""Worker scripts that write and search pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cluster tests' project, with the application that searches."""
+"""The cluster tests' settings, with the application that searches."""
 
 from tests.cluster.project.settings import *  # noqa: F403
 

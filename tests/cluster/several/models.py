@@ -1,4 +1,4 @@
-"""An order in the first database, what it costs in the second, its visits in the third."""
+"""An order is in the first database, its cost in the second, and its visits in the third."""
 
 from __future__ import annotations
 

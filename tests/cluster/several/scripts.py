@@ -1,4 +1,4 @@
-"""What workers do with several databases.  Arguments and results are JSON."""
+"""Worker scripts that use several databases."""
 
 from __future__ import annotations
 

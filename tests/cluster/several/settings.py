@@ -1,4 +1,4 @@
-"""The cluster tests' project, with another replicated database and a plain one beside it."""
+"""The cluster tests' settings, with a second replicated database and a plain one."""
 
 from pathlib import Path
 

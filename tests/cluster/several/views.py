@@ -1,6 +1,6 @@
-"""Requests that are a block in each of three databases.
+"""Views whose requests are a transaction in each of three databases.
 
-`ATOMIC_REQUESTS` ends the blocks in the order of `DATABASES`: default, ledger, plain.
+`ATOMIC_REQUESTS` commits them in the order of `DATABASES`: default, ledger, plain.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Three nodes with two databases each, for tests that come one label after another."""
+"""A cluster with the two databases that Django's tests need."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A test database that is a node's own: emptied through the log, never made nor removed as a file."""
+"""Use a node's database as the test database. It is emptied through the log, and never deleted."""
 
 from __future__ import annotations
 

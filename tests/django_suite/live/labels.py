@@ -1,4 +1,4 @@
-"""The labels of Django's own suite that are run on a live cluster, and how."""
+"""The labels of Django's suite that run on a live cluster, and the command that runs each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What became of each test, kept by a run for a comparison with another."""
+"""Record the outcome of each test in a run, and compare the outcomes of two runs."""
 
 from __future__ import annotations
 

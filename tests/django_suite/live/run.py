@@ -1,4 +1,4 @@
-"""Labels one after another, each on stock SQLite and on one live cluster, and the two compared."""
+"""Run each label on stock SQLite and on one live cluster, and compare the outcomes."""
 
 from __future__ import annotations
 

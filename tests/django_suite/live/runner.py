@@ -1,4 +1,4 @@
-"""Django's test runner, with test cases that commit: on any backend, and on a node of a cluster."""
+"""Test runners whose test cases commit: one for any backend, and one for a node of a cluster."""
 
 from __future__ import annotations
 

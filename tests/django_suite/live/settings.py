@@ -1,4 +1,4 @@
-"""Settings of the nodes, and of `runtests.py` that uses one of them; both are told by `CLUSTER_NODE`."""
+"""The settings of the nodes and of `runtests.py`, whose own values come from `CLUSTER_NODE`."""
 
 from __future__ import annotations
 

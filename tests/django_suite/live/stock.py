@@ -1,4 +1,4 @@
-"""Settings for the same tests on Django's own SQLite backend, to compare with."""
+"""The settings for the reference run of the same tests on Django's own SQLite backend."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""After which tests the run on the cluster flushes."""
+"""The run on the cluster flushes the database after the tests that need it."""
 
 from __future__ import annotations
 

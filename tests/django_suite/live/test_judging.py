@@ -1,4 +1,4 @@
-"""That the run on the cluster would notice."""
+"""The run on the cluster notices outcomes that differ, and writes that bypass the log."""
 
 from __future__ import annotations
 

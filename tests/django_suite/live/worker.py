@@ -1,4 +1,4 @@
-"""A web worker of one node that runs tests: what it writes is counted, and the nodes are compared meanwhile."""
+"""Make a test process the web worker of a node: count its writes, and compare the nodes."""
 
 from __future__ import annotations
 

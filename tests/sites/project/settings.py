@@ -1,4 +1,4 @@
-"""The project's settings: those of a node where the harness passes `CLUSTER_NODE`, else of one file."""
+"""The project's settings: for a node if the harness passes `CLUSTER_NODE`, else for one file."""
 
 from __future__ import annotations
 

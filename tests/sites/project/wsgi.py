@@ -1,4 +1,4 @@
-"""What gunicorn loads before it forks its workers."""
+"""The WSGI application, which gunicorn loads before it forks its workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The scheduler in a time that runs faster, as `FAST` in the environment says."""
+"""A scheduler whose clock runs faster, by the factor in the environment variable `FAST`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What workers can be told to do; arguments and results are JSON."""
+"""Worker scripts that schedule and send tasks."""
 
 from __future__ import annotations
 

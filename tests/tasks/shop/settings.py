@@ -1,4 +1,4 @@
-"""The cluster project's settings with Celery; the tests say which broker."""
+"""The cluster tests' settings with Celery. The environment names the broker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks that write down that they ran: a line in a file that all machines of the test share."""
+"""Tasks that record each of their runs as a line in a file that all machines of the test share."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ FAR = 1_000_000
 
 
 class Appends(Workload):
-    """A list with an even key is one row.  One with an odd key has a row for each element.
+    """A list with an even key is one row. One with an odd key has a row for each element.
 
     These rows are found by a condition and put behind the last by counting, so two blocks that
     append at once would be phantoms to each other.

@@ -1,4 +1,4 @@
-"""What a workload is: operations that clients choose and perform, and a judgement of what came of them."""
+"""The base class of workloads: clients choose and perform operations, and a judge checks them."""
 
 from __future__ import annotations
 

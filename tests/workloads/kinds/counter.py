@@ -1,4 +1,4 @@
-"""A hot row: every increment counts once, and on no node it ever goes back."""
+"""Clients increment one hot row. Every increment counts once, and no node's value ever goes back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Users whose requests go to any node: each sees what it wrote, by the cookie that it carries along."""
+"""Users send requests to any node, and each sees their own writes thanks to a cookie."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parents are deleted while children are born to them; there are no orphans."""
+"""Clients delete parent rows while others add children to them; no orphan may remain."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Single rows, written, compared and read as if there were one copy of them."""
+"""Clients write, compare-and-set and read single rows, which must behave as one copy."""
 
 from __future__ import annotations
 

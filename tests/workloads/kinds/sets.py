@@ -1,4 +1,4 @@
-"""Elements are added, some with an outcome that is unknown at first; none is lost, none is there twice."""
+"""Clients add elements, some with an outcome that is unknown at first. None is lost or doubled."""
 
 from __future__ import annotations
 

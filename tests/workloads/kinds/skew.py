@@ -1,4 +1,4 @@
-"""Two doctors want to leave, each because the other stays.  One of them must stay."""
+"""Write skew: two doctors want to leave, each because the other stays. One of them must stay."""
 
 from __future__ import annotations
 

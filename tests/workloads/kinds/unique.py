@@ -1,4 +1,4 @@
-"""Clients on all nodes claim the same unique names at the same time; one of them gets each."""
+"""Clients on all nodes insert the same unique names at the same time; one client gets each."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A release later: those that were replaced are gone, and what replaced them is a migration like any."""
+"""The release after the squash: the replaced migrations are deleted, and the squashed one remains."""

@@ -1,4 +1,4 @@
-"""The same project with its migrations pruned."""
+"""The settings of the release whose replaced migrations are deleted."""
 
 from tests.cluster.evolving.settings import *  # noqa: F403
 

@@ -1,1 +1,1 @@
-"""A release in which one migration stands for all those of before."""
+"""A release in which one squashed migration replaces all earlier ones."""

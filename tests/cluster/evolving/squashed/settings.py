@@ -1,4 +1,4 @@
-"""The same project with its migrations squashed."""
+"""The settings of the release whose migrations are squashed."""
 
 from tests.cluster.evolving.settings import *  # noqa: F403
 

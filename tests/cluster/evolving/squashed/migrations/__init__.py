@@ -1,4 +1,4 @@
-"""What there was, and what stands for all of it."""
+"""The original migrations, together with the squashed one that replaces them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A proxy in front of a node that records what is said to it."""
+"""A proxy in front of a node that records the requests to it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What was recorded on a connection between nodes is refused, at any time and by every node."""
+"""Nodes refuse requests that were recorded between them and are sent again, also after a restart."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.recorder import Recorder, say_again
+from tests.cluster.recording_proxy import Recorder, say_again
 from tests.harness import Cluster, dump
 
 REFUSED = {401, 409}

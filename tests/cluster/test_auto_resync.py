@@ -1,4 +1,4 @@
-"""Nodes compare their databases on a schedule, and one that differs takes another's copy by itself."""
+"""Nodes compare their databases on a schedule, and one that differs fetches a copy by itself."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from raftdjango.ops.status import Health, members
+from raftdjango.ops.status import Health, member_statuses
 from tests.cluster.writers import Writers, assert_there_once
 from tests.harness import Cluster
 from tests.waiting import TIMEOUT_S, wait_until
@@ -65,7 +65,7 @@ def test_a_lost_machine_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
 
     def is_missed() -> bool:
         status = cluster.await_status("n1")
-        (health,) = (each.health for each in members(status) if each.id == "n2")
+        (health,) = (each.health for each in member_statuses(status) if each.id == "n2")
         return health in {Health.SILENT, Health.UNHEARD, Health.BEHIND}
 
     wait_until(is_missed, "n2 to be missed")

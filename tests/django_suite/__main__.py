@@ -1,8 +1,8 @@
 """Run Django's own tests: `python -m tests.django_suite [labels and options of runtests.py]`.
 
-Without labels it runs the labels whose tests write; `all` runs everything in one database. The
-tests are only in Django's source distribution, which pip fetches into a cache outside the
-repository.
+Without labels it runs the labels whose tests write. `timed` and `untimed` are the two parts of
+those, and `all` runs Django's whole suite in one database. The tests are only in Django's source
+distribution, which pip fetches into a cache outside the repository.
 
 By default every write goes through the applier, and its result is compared with SQLite's own. With
 `--unverified` a `TestCase` keeps its rows as SQLite writes them, as in a project's tests. With
@@ -70,9 +70,13 @@ LABELS = [
     "update_only_fields",
 ]
 
+TIMED = ["cache", "get_or_create", "select_for_update", "servers", "transactions"]
+"""The labels whose tests depend on real time, and so must not run at low priority."""
+GROUPS = {"timed": TIMED, "untimed": [label for label in LABELS if label not in TIMED]}
 LONGEST = ["cache", "migrations", "serializers", "servers", "schema", "delete"]
 PROCESSES = {"cache": 6}
-"""Labels whose tests mostly wait, for entries to expire for one."""
+"""More processes run the labels whose tests mostly wait, for example for cache entries to expire.
+"""
 
 
 def fetch() -> Path:
@@ -169,7 +173,8 @@ def main(arguments: list[str]) -> int:
         options.remove("--live")
         return run("Django's own suite", suite(fetch(), options), asked(labels))
     if labels != ["all"]:
-        return run_labels(fetch(), labels or LABELS, options)
+        chosen = [each for label in labels for each in GROUPS.get(label, [label])]
+        return run_labels(fetch(), chosen or LABELS, options)
     if not any(option.startswith("--parallel") for option in options):
         options.append(f"--parallel={os.cpu_count() or 1}")
     return subprocess.run(

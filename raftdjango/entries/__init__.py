@@ -1,7 +1,7 @@
-"""The content of a log entry, and its codec.
+"""The contents of log entries, and their encoding as bytes.
 
-Workers (`raftdjango.backends`) write entries, and the applier (`raftdjango.applier`) applies them.  This
-package knows neither Django nor a database.
+Workers (`raftdjango.backends`) make the entries, and the applier (`raftdjango.applier`) applies
+them. This package uses neither Django nor a database.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Commands and verdicts as bytes: protobuf around rows that are MessagePack.
+"""Encodes commands and verdicts as protobuf messages, with MessagePack for the rows in them.
 
-A node refuses an entry with a field or kind that it does not know.  If it skipped that part, its database
-would differ from the others'.
+A node refuses an entry that has a field or a kind that it does not know. If it skipped the unknown
+part, its database would differ from those of the other nodes.
 """
 
 from __future__ import annotations
@@ -51,18 +51,21 @@ if TYPE_CHECKING:
     M = TypeVar("M", bound=Message)
 
 PROPOSAL_ID_BYTES_MAX = 64
-LATELY_BYTES_MAX, LATELY_COUNT_MAX = 4 * 1024, 512
-"""Commands remembered, a few megabytes at most."""
+CACHED_BYTES_MAX, CACHED_COMMANDS_MAX = 4 * 1024, 512
+"""The limits that keep the cache of decoded commands within a few megabytes."""
 LARGE_BYTES = 256 * 1024
-"""From here on it is quicker to look at each part of a message than to ask for its size, for which
-all of it is encoded in one go that no other thread can interrupt."""
+"""The size from which a message is searched for unknown fields part by part.
+
+A smaller one is encoded again and compared. For a large one that is slower, and no other thread can
+run meanwhile.
+"""
 FILE_DIGEST_BYTES = 32
 PLAIN_BYTES_MAX = 13
-"""Bytes of a verdict that is no more than a kind and a row count."""
+"""The largest size of a plain verdict, which has only a kind and a row count."""
 
 
 def encode_command(command: Command, *, level: int = 0) -> bytes:
-    """The bytes of a log entry's command; `level`: the cluster's, if it is known."""
+    """Encode a command. `level` is the cluster's level, if known, and allows newer encodings."""
     if not 0 < len(command.proposal_id) <= PROPOSAL_ID_BYTES_MAX:
         raise ValueError(f"A proposal id has 1 to {PROPOSAL_ID_BYTES_MAX} bytes.")
     message = pb.Command(proposal_id=command.proposal_id, expires_at_ms=command.expires_at_ms)
@@ -74,12 +77,12 @@ def encode_command(command: Command, *, level: int = 0) -> bytes:
 
 
 def decode_command(data: bytes) -> Command:
-    """The command in a log entry; raises `MalformedCommand`.
+    """Decode the command of a log entry, or raise `MalformedCommand`.
 
-    A small one that was decoded a moment ago is the same object again: a node decodes what its
-    workers propose before it gets into the log, and once more to apply it.
+    Small commands are cached, because a node decodes its workers' proposals twice: before they
+    enter the log, and to apply them.
     """
-    return _decode_lately(bytes(data)) if len(data) <= LATELY_BYTES_MAX else _decode(data)
+    return _decode_cached(bytes(data)) if len(data) <= CACHED_BYTES_MAX else _decode(data)
 
 
 def _decode(data: bytes) -> Command:
@@ -95,8 +98,8 @@ def _decode(data: bytes) -> Command:
     return Command(proposal_id, message.expires_at_ms, _decode_other(kind, message))
 
 
-_decode_lately = lru_cache(maxsize=LATELY_COUNT_MAX)(_decode)
-"""Keyed by all of the bytes, so what it gives is what decoding them gives: commands cannot change."""
+_decode_cached = lru_cache(maxsize=CACHED_COMMANDS_MAX)(_decode)
+"""Callers may share a cached command because commands are immutable."""
 
 
 def _parse(kind: type[M], data: bytes, what: str) -> M:
@@ -105,7 +108,7 @@ def _parse(kind: type[M], data: bytes, what: str) -> M:
     except DecodeError:
         raise MalformedCommand(f"These {len(data)} bytes are no {what}.") from None
     if _has_unknown(message, data):
-        # Which field it is is looked for only now.
+        # Parse again to name the field, because the check may have discarded it.
         unknown: Any = UnknownFieldSet(kind.FromString(data))
         numbers = sorted({field.field_number for field in unknown})
         where = f"field {numbers[0]}" if numbers else "a field of one of its parts"
@@ -117,19 +120,19 @@ def _parse(kind: type[M], data: bytes, what: str) -> M:
 
 
 def _has_unknown(message: Message, data: bytes) -> bool:
-    """Is there something that this version does not know?  If so, it may be gone afterwards."""
+    """Return whether `message`, parsed from `data`, has unknown fields. This may discard them."""
     if len(data) >= LARGE_BYTES:
         return _part_has_unknown(message)
     message.DiscardUnknownFields()
-    # Another encoder may write the same fields otherwise.
+    # Different bytes prove nothing yet: another encoder may order the same fields differently.
     return message.SerializeToString() != data and _part_has_unknown(message.FromString(data))
 
 
 def _part_has_unknown(message: Message) -> bool:
     if len(UnknownFieldSet(message)):
         return True
-    for name, is_one in _parts_of(message.DESCRIPTOR):
-        if is_one:
+    for name, is_singular in _message_fields(message.DESCRIPTOR):
+        if is_singular:
             if message.HasField(name) and _part_has_unknown(getattr(message, name)):
                 return True
         elif any(map(_part_has_unknown, getattr(message, name))):
@@ -138,8 +141,8 @@ def _part_has_unknown(message: Message) -> bool:
 
 
 @lru_cache(maxsize=64)
-def _parts_of(kind: Descriptor) -> tuple[tuple[str, bool], ...]:
-    """Fields that are messages themselves, and whether there is one at most."""
+def _message_fields(kind: Descriptor) -> tuple[tuple[str, bool], ...]:
+    """Return the name of each field that holds messages, and whether it holds at most one."""
     return tuple(
         (field.name, field.has_presence)
         for field in kind.fields
@@ -172,11 +175,11 @@ def _encode_other(body: Body, message: pb.Command) -> None:
         lock.holder, lock.until_ms = body.holder, body.until_ms
         lock.release, lock.renew = body.release, body.renew
     else:
-        _encode_of_cluster(body, message)
+        _encode_cluster_command(body, message)
 
 
-def _encode_of_cluster(body: Body, message: pb.Command) -> None:
-    """Commands about the cluster itself."""
+def _encode_cluster_command(body: Body, message: pb.Command) -> None:
+    """Encode a command that concerns the cluster and not its users' data."""
     if isinstance(body, RaiseLevel):
         message.raise_level.level = body.level
     elif isinstance(body, ChangeMember):
@@ -191,8 +194,10 @@ def _encode_of_cluster(body: Body, message: pb.Command) -> None:
         message.compare.SetInParent()
 
 
-_EMPTY: dict[str | None, type[Barrier | Compare]] = {"barrier": Barrier, "compare": Compare}
-"""Commands that say nothing more."""
+_BODIES_WITHOUT_FIELDS: dict[str | None, type[Barrier | Compare]] = {
+    "barrier": Barrier,
+    "compare": Compare,
+}
 
 
 def _decode_other(kind: str | None, message: pb.Command) -> Body:
@@ -206,14 +211,14 @@ def _decode_other(kind: str | None, message: pb.Command) -> Body:
     if kind == "unstage":
         operations.check_staged(message.unstage.first, message.unstage.count)
         return Unstage(message.unstage.first, message.unstage.count)
-    if kind in _EMPTY:
-        return _EMPTY[kind]()
+    if kind in _BODIES_WITHOUT_FIELDS:
+        return _BODIES_WITHOUT_FIELDS[kind]()
     if kind == "migration_lock":
         lock = message.migration_lock
         if lock.until_ms > INTEGER_MAX:
             raise MalformedCommand("A migration lock lasts beyond the end of time.")
         return MigrationLock(lock.holder, lock.until_ms, lock.release, lock.renew)
-    return _decode_of_cluster(kind, message)
+    return _decode_cluster_command(kind, message)
 
 
 def _decode_stage(first: int, data: bytes) -> Stage:
@@ -226,8 +231,8 @@ def _decode_stage(first: int, data: bytes) -> Stage:
     return Stage(first, rows)
 
 
-def _decode_of_cluster(kind: str | None, message: pb.Command) -> Body:
-    """Commands about the cluster itself."""
+def _decode_cluster_command(kind: str | None, message: pb.Command) -> Body:
+    """Decode a command that concerns the cluster and not its users' data."""
     if kind == "form_cluster":
         form = message.form_cluster
         return FormCluster(form.cluster_id, form.group, tuple(sorted(form.nodes.items())))
@@ -238,8 +243,8 @@ def _decode_of_cluster(kind: str | None, message: pb.Command) -> Body:
         level = message.raise_level.level
         if level > LEVEL:
             raise MalformedCommand(
-                f"The cluster is of level {level} from here on, and this version of raftdjango knows level "
-                f"{LEVEL}. Upgrade this node."
+                f"The cluster is of level {level} from here on, and this version of raftdjango "
+                f"knows level {LEVEL}. Upgrade this node."
             )
         return RaiseLevel(level)
     if kind == "change_member":
@@ -290,8 +295,8 @@ def _encode_write_set(write_set: WriteSet, message: pb.WriteSet, level: int) -> 
 
 
 @lru_cache(maxsize=4096)
-def _table(data: bytes) -> Table:
-    """One object per table, read and checked once."""
+def _decode_table(data: bytes) -> Table:
+    """Decode and validate a table. The cache makes all operations share one object per table."""
     message = pb.Table.FromString(data)
     name, columns, key = message.name, tuple(message.columns), tuple(message.key)
     if not name or not columns or not key:
@@ -310,7 +315,7 @@ def _decode_write_set(message: pb.WriteSet) -> WriteSet:
     if message.HasField("reads"):
         read = reads.decode(message.reads)
         message.ClearField("reads")
-    head, tables = _read_write_set_head(message.SerializeToString())
+    head, tables = _decode_write_set_head(message.SerializeToString())
     parts: list[Operation] = []
     for part in encoded:
         if part.rows and part.kind != operations.INSERT_STAGED:
@@ -328,8 +333,8 @@ def _decode_write_set(message: pb.WriteSet) -> WriteSet:
 
 
 @lru_cache(maxsize=1024)
-def _read_write_set_head(data: bytes) -> tuple[WriteSet, tuple[Table, ...]]:
-    """All but operations and reads, which many write-sets have in common."""
+def _decode_write_set_head(data: bytes) -> tuple[WriteSet, tuple[Table, ...]]:
+    """Decode a write-set without its operations and reads. Many write-sets share that part."""
     message = pb.WriteSet.FromString(data)
     if message.schema_version > INTEGER_MAX:
         raise MalformedCommand("A schema version is no log index.")
@@ -341,28 +346,28 @@ def _read_write_set_head(data: bytes) -> tuple[WriteSet, tuple[Table, ...]]:
         None,
         message.fence,
     )
-    return head, tuple(_table(table.SerializeToString()) for table in message.tables)
+    return head, tuple(_decode_table(table.SerializeToString()) for table in message.tables)
 
 
 @lru_cache(maxsize=256)
-def _plain(kind: VerdictKind, row_count: int) -> bytes:
-    """Nearly all verdicts are one of these, or one with a row."""
+def _plain_verdict(kind: VerdictKind, row_count: int) -> bytes:
+    """Encode a verdict with only a kind and a row count. Nearly all are such, or add one row."""
     message = pb.Verdict(kind=int(kind), row_count=row_count)  # type: ignore[arg-type]
     return message.SerializeToString(deterministic=True)
 
 
 _ROW_TAG = bytes([pb.Verdict.ROWS_FIELD_NUMBER << 3 | 2])
-_CREATED = _plain(VerdictKind.APPLIED, 1) + _ROW_TAG
-"""How the verdict on a `create()` begins; then come one byte of length and the row with the key."""
+_ONE_ROW_PREFIX = _plain_verdict(VerdictKind.APPLIED, 1) + _ROW_TAG
+"""The first bytes of the verdict on a `create()`. One byte of length and the row follow."""
 _ONE_BYTE_MAX = 127
 
 
 def encode_verdict(verdict: Verdict) -> bytes:
-    """The bytes of a verdict, as stored by proposal id and as answered."""
+    """Encode a verdict, for the node to store under the proposal id and to send to the worker."""
     if not (
         verdict.message or verdict.table or verdict.key or verdict.first_key or verdict.granted
     ):
-        plain = _plain(verdict.kind, verdict.row_count)
+        plain = _plain_verdict(verdict.kind, verdict.row_count)
         if not verdict.rows:
             return plain
         if len(verdict.rows) == 1 and len(row := pack_row(verdict.rows[0])) <= _ONE_BYTE_MAX:
@@ -380,20 +385,20 @@ def encode_verdict(verdict: Verdict) -> bytes:
 
 
 def decode_verdict(data: bytes) -> Verdict:
-    """The verdict in these bytes; raises `MalformedCommand`."""
-    at = len(_CREATED)
+    """Decode a verdict, or raise `MalformedCommand`."""
+    at = len(_ONE_ROW_PREFIX)
     if (
-        data.startswith(_CREATED)
+        data.startswith(_ONE_ROW_PREFIX)
         and at < len(data)
         and data[at] == len(data) - at - 1 <= _ONE_BYTE_MAX
     ):
         return Verdict(VerdictKind.APPLIED, row_count=1, rows=(unpack_row(data[at + 1 :]),))
-    return _decode_plain(data) if len(data) <= PLAIN_BYTES_MAX else _decode_verdict(data)
+    return _decode_plain_verdict(data) if len(data) <= PLAIN_BYTES_MAX else _decode_verdict(data)
 
 
 @lru_cache(maxsize=256)
-def _decode_plain(data: bytes) -> Verdict:
-    """Nearly all verdicts are one of few: a kind and a row count."""
+def _decode_plain_verdict(data: bytes) -> Verdict:
+    """Decode a short verdict through a cache, since the same few recur all the time."""
     return _decode_verdict(data)
 
 

@@ -1,7 +1,8 @@
-"""The parts of a log entry's data: commands, a transaction's operations, verdicts.
+"""The contents of log entries: commands, the operations of a transaction, and verdicts.
 
-Values are SQLite storage classes, never Python objects of models, so that applying needs no model
-class and nodes may run different code.  A row is a tuple in the order of its `Table.columns`.
+Values are SQLite's storage values, never the Python objects of models. So the applier needs no
+model classes, and nodes may run different versions of the project. A whole row is a tuple in the
+order of `Table.columns`.
 """
 
 from __future__ import annotations
@@ -12,44 +13,47 @@ from raftdjango.entries.immutable import immutable
 from raftdjango.sql.values import Row, Value
 
 LEVEL = 7
-"""The highest that this release knows; docs/internals/formats.md has what came with which."""
+"""The highest cluster level that this release knows. docs/internals/formats.md lists the levels."""
 MEMBERS_LEVEL = 3
-"""From it on members can change: `ChangeMember`, `HandOver`, and the column `role` of the table of members."""
+"""The level that adds `ChangeMember`, `HandOver` and the column `role` of the member table."""
 
 RESTORE_LEVEL = 4
-"""From it on a file can become the state of the cluster, and databases are compared: `Restore`, `Compare`."""
+"""The level that adds `Restore` and `Compare`."""
 
 WHERE_LEVEL = 5
-"""From it on an UPDATE or DELETE may travel with its condition: `ChangeWhere`; and many rows as one part."""
+"""The level that adds `ChangeWhere`, and the encoding of many operations as one message."""
 
 STAGED_LEVEL = 6
-"""From it on large inserts may travel in pieces: `Stage`, `InsertStaged`, `Unstage`."""
+"""The level that adds large inserts in pieces: `Stage`, `InsertStaged` and `Unstage`."""
 STAGED_COLUMNS_MAX = 64
 STAGED_BYTES_MAX = 512 * 1024 * 1024
+"""The size limit of one `Stage`, which ensures that SQLite can store each of its rows."""
 
 EXACT_LEVEL = 7
-"""From it on the applier follows SQLite in the case of names, and in triggers that ignore or replace rows."""
-"""Of a piece: SQLite must be able to store each of its rows."""
+"""The level from which the applier follows SQLite exactly in two respects.
+
+They are the letter case of names, and triggers that ignore or replace rows.
+"""
 
 
 @immutable
 class Table:
-    """A table as operations mean it: columns that travel, and where the primary key is in them."""
+    """A table as operations refer to it: its replicated columns and its primary key."""
 
     name: str
     columns: tuple[str, ...]
-    """Neither hidden nor generated, in the order of the schema."""
+    """The columns that are neither hidden nor generated, in the order of the schema."""
     key: tuple[int, ...]
-    """Positions in `columns`, in the order of the primary key; never empty."""
+    """The positions in `columns` of the primary key, in the key's order. There is at least one."""
 
     def key_of(self, row: Row) -> Row:
-        """The primary key of a whole row."""
+        """Return the primary key of a whole row."""
         return tuple([row[position] for position in self.key])
 
 
 @immutable
 class Insert:
-    """A row that was inserted."""
+    """A row that the transaction inserted."""
 
     table: Table
     row: Row
@@ -57,19 +61,19 @@ class Insert:
 
 @immutable
 class Update:
-    """A row that was changed; with no changes it is a read that must still hold."""
+    """A row that the transaction updated. With no changes, the applier only checks `before`."""
 
     table: Table
     key: Row
     before: bytes
-    """`row_digest` of the whole row as the transaction read it."""
+    """The `row_digest()` of the whole row before the update. Any other row is a conflict."""
     changes: tuple[tuple[int, Value], ...]
-    """(position in `table.columns`, new value)."""
+    """Pairs of a position in `table.columns` and the new value."""
 
 
 @immutable
 class Delete:
-    """A row that was deleted."""
+    """A row that the transaction deleted. `before` is checked as in `Update`."""
 
     table: Table
     key: Row
@@ -78,26 +82,26 @@ class Delete:
 
 @immutable
 class ValidatedRead:
-    """A row that must still be as it was read (`select_for_update()`)."""
+    """A row that a legacy worker read with `select_for_update()`, and that must be unchanged."""
 
     table: Table
     key: Row
     before: bytes
-    """`row_digest`, or empty: the row must be absent."""
+    """The `row_digest()` of the row, or empty if the row must not exist."""
 
 
 @immutable
 class Pins:
-    """What `random()` and `'now'` mean while a statement is applied."""
+    """The seed for `random()` and the time of `'now'` that all nodes use for one statement."""
 
     random_seed: bytes
     now: str
-    """`YYYY-MM-DD HH:MM:SS.SSS`, UTC."""
+    """The time in UTC, as `YYYY-MM-DD HH:MM:SS.SSS`."""
 
 
 @immutable
 class Statement:
-    """DDL, or the schema editor's own copying; rows otherwise travel as rows."""
+    """SQL that every node executes, such as DDL or the schema editor's copying of a table."""
 
     sql: str
     parameters: Row
@@ -106,34 +110,36 @@ class Statement:
 
 @immutable
 class BlindInsert:
-    """An INSERT of a known row that was not executed locally."""
+    """An INSERT of one row that the worker sends without executing it."""
 
     table: Table
     columns: tuple[int, ...]
     values: Row
     returning: tuple[int, ...] = ()
-    """Positions in `table.columns`... of the columns to answer."""
+    """The positions in `table.columns` of the columns whose values the verdict returns."""
     returning_names: tuple[str, ...] = ()
-    """Names of columns to answer that do not travel (generated ones); after `returning`."""
+    """The names of generated columns whose values the verdict returns after those of `returning`.
+    """
     expected_rows: int | None = None
     without_key: bool = False
-    """The key is not among `columns`: the applier chooses it, behind all others."""
+    """Whether `columns` lacks the key. The applier then chooses one above all used and leased keys.
+    """
 
 
 @immutable
 class BlindUpdate:
-    """An UPDATE by key with literal values that was not executed locally."""
+    """An UPDATE by primary key with plain values that the worker sends without executing it."""
 
     table: Table
     keys: tuple[Row, ...]
     changes: tuple[tuple[int, Value], ...]
     expected_rows: int | None = None
-    """Rows that user code was told were changed; another count is a conflict."""
+    """The row count that the application has already been given. Any other count is a conflict."""
 
 
 @immutable
 class BlindDelete:
-    """A DELETE by key that was not executed locally."""
+    """A DELETE by primary key that the worker sends without executing it."""
 
     table: Table
     keys: tuple[Row, ...]
@@ -142,20 +148,20 @@ class BlindDelete:
 
 @immutable
 class ChangeWhere:
-    """An UPDATE or DELETE of all rows that meet a condition, which each node finds by itself."""
+    """An UPDATE or DELETE of all rows that meet a condition. Each node finds the rows itself."""
 
     table: Table
     columns: tuple[int, ...]
-    """Positions in `table.columns` of those that an UPDATE changes; none: a DELETE."""
+    """The positions in `table.columns` that an UPDATE sets. A DELETE has none."""
     sql: str
-    """`repeatable_change`: what follows the table's name, `SET ... WHERE ...`."""
+    """The text after the table's name, `SET ... WHERE ...`, as `repeatable_change()` accepts it."""
     parameters: Row
     expected_rows: int | None = None
 
 
 @immutable
 class InsertStaged:
-    """Rows that were inserted, and that a `Stage` has brought before."""
+    """An insert of `count` rows, numbered from `first`, that earlier `Stage` commands stored."""
 
     table: Table
     first: int
@@ -178,52 +184,53 @@ Operation = (
 
 @immutable
 class Query:
-    """A query that a serializable transaction made before it wrote to any of the query's tables."""
+    """A query that a legacy serializable transaction ran before it wrote the query's tables."""
 
     sql: str
-    """It passes `is_repeatable()`, with positional parameters."""
+    """A query with positional parameters that `is_repeatable()` accepts."""
     parameters: Row
     columns: int
-    """How many it gives."""
+    """The number of columns in the result."""
     row_count: int
     digest: bytes
-    """`rows_digest` of what it gave."""
+    """The `rows_digest()` of the result."""
     tables: tuple[str, ...]
-    """Where none of them was changed since, it need not be made again; never empty."""
+    """The tables read, at least one. The applier repeats the query only if one of them has changed.
+    """
 
 
 @immutable
 class Reads:
-    """All that a serializable transaction read, to be checked before its first operation."""
+    """What a transaction has read. The applier checks it before the first operation."""
 
     log_index: int
-    """The last entry that its snapshot showed."""
+    """The index of the last entry in the transaction's snapshot."""
     tables: tuple[str, ...]
-    """None of them may have been changed since.  "" stands for any table."""
+    """The tables that must not have changed since `log_index`. "" stands for all tables."""
     queries: tuple[Query, ...]
-    """Each must give now what it gave then."""
+    """The queries that must still give the same result."""
 
 
 @immutable
 class WriteSet:
-    """One transaction, in the order in which it happened."""
+    """The operations of one transaction, in the order in which they happened."""
 
     schema_version: int
-    """Log index of the last applied entry with a statement in it, on the snapshot captured."""
+    """The log index of the last entry with a `Statement` in the transaction's snapshot."""
     operations: tuple[Operation, ...]
     foreign_keys_off: bool = False
-    """As Django's schema editor has it."""
+    """Whether foreign keys were not enforced, as in Django's schema editor."""
     expected_digest: bytes = b""
-    """Verify mode of the tests: digest of all touched tables in the local transaction."""
+    """The worker's digest of all tables that it wrote. Only the tests' verify mode sets it."""
     reads: Reads | None = None
-    """None: the transaction is not serializable; rows that it changed are checked all the same."""
+    """The reads to check, if any. The applier checks the changed rows in either case."""
     fence: bytes = b""
-    """Void unless this is the holder of the migration lock at the entry's place in the log."""
+    """If set, the write-set applies only while this holder has the migration lock."""
 
 
 @immutable
 class Stage:
-    """A piece of a large insert: keep these rows, numbered from `first`, for a later write-set."""
+    """Store one piece of a large insert for a later write-set, numbering its rows from `first`."""
 
     first: int
     rows: tuple[Row, ...]
@@ -247,22 +254,22 @@ class KeyLease:
 
 @immutable
 class Barrier:
-    """Changes nothing; its place in the log is what matters."""
+    """A command that changes nothing. A read waits for it to learn that the node is up to date."""
 
 
 @immutable
 class FormCluster:
-    """The first leader's first command: the cluster's identity and initial configuration."""
+    """The first command of the first leader, with the cluster's identity and initial members."""
 
     cluster_id: bytes
     group: str
     nodes: tuple[tuple[str, str], ...]
-    """(node id, URL), sorted."""
+    """Sorted pairs of node id and URL."""
 
 
 @immutable
 class BindIncarnation:
-    """Binds a data directory's random incarnation to a node id, once for all."""
+    """Bind a node id for good to an incarnation, the random identifier of a data directory."""
 
     node_id: str
     incarnation: bytes
@@ -270,58 +277,61 @@ class BindIncarnation:
 
 @immutable
 class MigrationLock:
-    """Take (or release) the group's migration lock until a cluster time."""
+    """Take the group's migration lock until the cluster time `until_ms`, or release it."""
 
     holder: bytes
     until_ms: int
     release: bool = False
     renew: bool = False
-    """Only if no other has had it since: a former holder must not have it again unawares."""
+    """Whether to grant the lock only if no other holder has had it in between.
+
+    Otherwise a holder could lose the lock and regain it without noticing.
+    """
 
 
 @immutable
 class RaiseLevel:
-    """Have the cluster be of this level from here on, if it is of a lower one."""
+    """Raise the cluster's level to `level` from this entry on, unless it is already as high."""
 
     level: int
 
 
 def member_id(name: str, incarnation: bytes) -> str:
-    """What the consensus calls a machine that joins.
+    """Return the id under which Raft knows a machine that joins the cluster.
 
-    A machine that lost its disk has forgotten what it voted, so it comes back as a new member under its old
-    name.  Those that formed the cluster go by their names alone.
+    A machine that has lost its disk has forgotten its votes, so it must return as a new member
+    under its old name. The members that bootstrapped the cluster use their plain names as ids.
     """
     return f"{name}@{incarnation[:4].hex()}"
 
 
 def member_name(member: str) -> str:
-    """The name in `NODES` of a member of the consensus."""
+    """Return the name in the setting `NODES` that belongs to a member id."""
     return member.partition("@")[0]
 
 
 class MemberRole(IntEnum):
-    """What the cluster wants of a member; the numbers are part of the format."""
+    """The role that a member is meant to have. The numbers are part of the format."""
 
     UNCHANGED = 0
-    """A new member becomes a voter."""
+    """An existing member keeps its role, and a new member becomes a voter."""
     VOTER = 1
     OBSERVER = 2
-    """It has the data and no vote."""
+    """The member has the data but no vote."""
     LEAVING = 3
-    """To be removed from the consensus."""
+    """The leader is to remove the member from the Raft configuration."""
     GONE = 4
-    """It was removed: its row is deleted."""
+    """The member has been removed, and the applier deletes its row."""
     EXPECTED = 5
-    """No member yet: a machine of this name may join without being told to."""
+    """A machine of this name is not a member yet, but may join without `--join`."""
 
 
 @immutable
 class ChangeMember:
-    """Change what the cluster knows and wants of a member; what is empty stays as it is."""
+    """Change a member's row in the member table. Empty fields keep their values."""
 
     node_id: str
-    """As the consensus has it, see `member_id`."""
+    """The member's id in Raft; see `member_id()`."""
     url: str = ""
     incarnation: bytes = b""
     role: MemberRole = MemberRole.UNCHANGED
@@ -329,25 +339,25 @@ class ChangeMember:
 
 @immutable
 class HandOver:
-    """Have the leader of the moment hand over leadership."""
+    """Ask the current leader to transfer leadership to the member `to`."""
 
     to: str
 
 
 @immutable
 class Restore:
-    """From here on the database holds what a file does, which members were given before.
+    """Replace the database's contents with those of a file that was uploaded to the members.
 
-    The product's own tables stay.  A node that lacks the file takes a copy of another member's database.
+    The system tables are kept. A node that lacks the file fetches another member's database.
     """
 
     digest: bytes
-    """SHA-256 of the file, by which members know it."""
+    """The SHA-256 of the file, by which the members identify it."""
 
 
 @immutable
 class Compare:
-    """Have every node compare its database, as of this entry, with the others'."""
+    """Make every node compare its database, as of this entry, with those of the other nodes."""
 
 
 Body = (
@@ -369,23 +379,23 @@ Body = (
 
 @immutable
 class Command:
-    """What an entry of kind COMMAND holds."""
+    """The content of a log entry of the kind COMMAND."""
 
     proposal_id: bytes
     expires_at_ms: int
-    """Cluster time; an entry stamped later gets `EXPIRED`.  0: never."""
+    """The cluster time after which an entry with this command gets `EXPIRED`, or 0 for never."""
     body: Body
 
 
 class VerdictKind(IntEnum):
-    """The same on every node; the numbers are part of the format."""
+    """How a command ended, which is the same on every node. The numbers are part of the format."""
 
     APPLIED = 1
     CONFLICT = 2
     INTEGRITY_ERROR = 3
-    """A constraint, met by a blind operation or a deferred foreign key's own statement."""
+    """An operation that the worker had not checked, such as a blind one, violated a constraint."""
     CONSTRAINT_CONFLICT = 4
-    """A constraint that held locally did not hold at the entry's place in the log."""
+    """A constraint that held in the worker's transaction failed when the entry was applied."""
     EXPIRED = 5
     OPERATIONAL_ERROR = 6
     """A statement failed, in the same way on every node."""
@@ -393,18 +403,23 @@ class VerdictKind(IntEnum):
 
 @immutable
 class Verdict:
-    """What applying a command came to."""
+    """The result of applying a command."""
 
     kind: VerdictKind
     table: str = ""
     key: Row = ()
     message: str = ""
-    """As SQLite words it: `UNIQUE constraint failed: app_model.field`."""
+    """The reason. A constraint's is in SQLite's words: `UNIQUE constraint failed: app_model.field`.
+    """
     row_count: int = 0
-    """Of the last blind operation.  Of a lease foretold: how many of its keys are certain; 0: all."""
+    """The number of rows that the last blind operation or statement changed.
+
+    A legacy node that answers a key lease in advance puts here how many of its keys are certain,
+    or 0 if all are.
+    """
     rows: tuple[Row, ...] = ()
-    """What blind inserts return, one row each, in order."""
+    """The values that blind inserts return, one row for each insert, in order."""
     first_key: int = 0
-    """Key lease: the first of the `count` keys."""
+    """The first of the keys that a `KeyLease` has reserved."""
     granted: bool = False
-    """Migration lock."""
+    """Whether a `MigrationLock` has taken, renewed or released the lock."""

@@ -1,4 +1,4 @@
-"""The error for bytes that are no command or verdict."""
+"""The errors of decoding and applying log entries."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from typing import Any
 
 
 class MalformedCommand(ValueError):
-    """The bytes are no command or verdict that this version understands."""
+    """The bytes are not a command or verdict that this release understands."""
 
 
 class EnvironmentFault(Exception):
-    """This node cannot apply an entry for a reason of its own.  It must stop, never skip."""
+    """A local problem keeps this node from applying an entry. It must stop and not skip it."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message)
         self.applied: list[Any] = []
-        """What the same call had applied and committed before."""
+        """The results of the entries that the same call had committed before the error."""

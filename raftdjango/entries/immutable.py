@@ -1,4 +1,4 @@
-"""Dataclasses that are made for every write."""
+"""A cheaper frozen dataclass, for objects that are created on every write."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True)
 def immutable(kind: type[T]) -> type[T]:
-    """A frozen dataclass, except that the type checker refuses assignments and Python does not.
+    """Make a hashable dataclass that is frozen for the type checker, but not at run time.
 
-    Python's own check makes construction four times as slow.
+    The run-time check of a frozen dataclass makes creating an instance four times as slow.
     """
     made: Any = dataclass(slots=True, unsafe_hash=True)(kind)
-    made.__dataclass_params__.frozen = True  # So that frozen dataclasses can derive from it.
+    made.__dataclass_params__.frozen = True  # Only then can a frozen dataclass inherit from it.
     return made  # type: ignore[no-any-return]

@@ -1,7 +1,8 @@
-"""Names of locked rows as they travel, and which of these rows a command writes.
+"""Encodes the names of locked rows, and finds out which locked rows a command writes.
 
-The leader keeps row locks without reading the database, so a claim names a row by the values in a write-set.
-This release names rows by their primary key.  Workers of earlier ones also name unique columns.
+The leader keeps row locks without reading the database, so a lock names its row by the values that
+a write-set would contain. Workers name rows by their primary key. Legacy workers also name them by
+the columns of unique constraints.
 """
 
 from __future__ import annotations
@@ -33,63 +34,66 @@ _WRITES = frozenset(
 CHANGE_WHERE, STATEMENT = pb.Operation.CHANGE_WHERE, pb.Operation.STATEMENT
 BY_KEYS = (pb.Operation.BLIND_UPDATE, pb.Operation.BLIND_DELETE)
 READS = (pb.Operation.READ, pb.Operation.UPDATE)
-"""Without new values they change nothing."""
+"""The kinds of operations that change nothing if they have no new values."""
 
 
 class LockedRow(NamedTuple):
-    """One row, or the place of one that is not there yet."""
+    """A row to lock, which need not exist yet."""
 
     table: str
-    """As `Table.name` in write-sets."""
+    """The name of the table, spelled as `Table.name` in write-sets."""
     columns: tuple[str, ...]
-    """() for the primary key, else the columns of a unique constraint, in its order."""
+    """The columns of a unique constraint in its order, or () for the primary key."""
     values: Row
-    """Storage values, as write-sets have them."""
+    """The storage values of those columns."""
 
 
 class Wanted(Enum):
-    """What to do about rows that others have."""
+    """What a request for row locks does about rows that another transaction has locked."""
 
     WAIT = 0
     NOWAIT = 1
-    """None of the rows, if one is taken."""
+    """Lock none of the rows if one of them is locked."""
     SKIP = 2
-    """Those that are free."""
+    """Lock only the rows that are free."""
 
 
 Place = tuple[str, tuple[str, ...], bytes]
-"""A claim as it travels and is compared: its values are a MessagePack array."""
+"""A `LockedRow` in the form that the leader compares, with its values packed by `pack_row()`."""
 
 
-def place_of(claim: LockedRow) -> Place:
-    """The claim's place."""
-    return claim.table, claim.columns, pack_row(claim.values)
+def place_of(row: LockedRow) -> Place:
+    """Pack the values of a row to lock."""
+    return row.table, row.columns, pack_row(row.values)
 
 
-def encode_locked_rows(claims: Iterable[LockedRow]) -> bytes:
-    """Claims as they travel: MessagePack, those in a row that differ in nothing but values together."""
-    groups = groupby(map(place_of, claims), key=itemgetter(0, 1))
-    packed: bytes = msgpack.packb([[*by, [place[2] for place in places]] for by, places in groups])
+def encode_locked_rows(rows: Iterable[LockedRow]) -> bytes:
+    """Encode rows as MessagePack, grouping neighbours that have the same table and columns."""
+    groups = groupby(map(place_of, rows), key=itemgetter(0, 1))
+    packed: bytes = msgpack.packb([[*by, [name[2] for name in names]] for by, names in groups])
     return packed
 
 
 def decode_locked_rows(data: bytes) -> list[Place]:
-    """The places claimed, in their order; raises `MalformedCommand`."""
-    places: list[Place] = []
+    """Decode the result of `encode_locked_rows()`, in order, or raise `MalformedCommand`."""
+    names: list[Place] = []
     try:
         for table, columns, values in msgpack.unpackb(data, use_list=False, max_map_len=0):
             if set(map(type, (table, *columns))) != {str} or set(map(type, values)) != {bytes}:
                 raise TypeError("names are text, and rows are bytes")
-            places += [(table, columns, each) for each in values]
+            names += [(table, columns, each) for each in values]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise MalformedCommand(f"These {len(data)} bytes are no claims: {error!r}.") from None
-    return places
+        raise MalformedCommand(
+            f"These {len(data)} bytes are not a list of locked rows: {error!r}."
+        ) from None
+    return names
 
 
 def is_write(command: bytes) -> bool:
-    """Whether a command changes users' rows or takes keys, so that it must not pass the holder of the write lock.
+    """Return whether a command must wait while another transaction holds the write lock.
 
-    Only its first bytes are read: the id, the time of expiry if it has one, and the tag of the body.
+    That applies to commands that change users' rows or lease keys. Only the first bytes are read:
+    the proposal id, the expiry time if there is one, and the tag of the body.
     """
     try:
         at = 2 + command[1]
@@ -104,61 +108,64 @@ def is_write(command: bytes) -> bool:
 
 
 def written(
-    command: bytes, claimed: Mapping[str, Collection[tuple[str, ...]]]
+    command: bytes, locked: Mapping[str, Collection[tuple[str, ...]]]
 ) -> list[Place] | None:
-    """Places that a command writes, in tables and by columns that are `claimed`.
+    """Return the names of the rows that a command writes, in the tables that have row locks.
 
-    None if it changes rows of such a table by a condition.  The rows of statements are not known, and neither are
-    unique values in many inserts, or in an update that does not set all columns of the constraint.
+    `locked` maps each such table to the tuples of columns by which its rows are locked. Return None
+    if the command changes one of these tables by a condition.
+
+    The result lacks the rows that a `Statement` writes. It also lacks the new unique values in a
+    run of operations, and in an update that sets only some columns of the constraint.
     """
     try:
-        write_set = pb.Command.FromString(command).write_set  # Empty, where the body is another.
-        tables = [_Columns(table, claimed.get(table.name, ())) for table in write_set.tables]
-        if not any(table.claimed for table in tables):
+        write_set = pb.Command.FromString(command).write_set  # It is empty for other commands.
+        tables = [_LockedTable(table, locked.get(table.name, ())) for table in write_set.tables]
+        if not any(table.locked for table in tables):
             return []
-        places: list[Place] = []
+        names: list[Place] = []
         for operation in write_set.operations:
-            if operation.kind != STATEMENT and (table := tables[operation.table]).claimed:
+            if operation.kind != STATEMENT and (table := tables[operation.table]).locked:
                 if operation.kind == CHANGE_WHERE:
                     return None
-                table.add_written(operation, places)
+                table.add_written(operation, names)
     except (DecodeError, MalformedCommand, IndexError):
-        return []  # The applier will say what is wrong with it.
-    return places
+        return []  # The applier will report the malformed command.
+    return names
 
 
-class _Columns:
-    """A table of a write-set, and where the columns are by which its rows are claimed."""
+class _LockedTable:
+    """A table of a write-set, with the positions of the columns by which its rows are locked."""
 
-    def __init__(self, table: pb.Table, claimed: Collection[tuple[str, ...]]) -> None:
+    def __init__(self, table: pb.Table, locked: Collection[tuple[str, ...]]) -> None:
         self.name, self.width, self.key_width = table.name, len(table.columns), len(table.key)
-        self.claimed: list[tuple[tuple[str, ...], list[int]]] = []
-        """() for the primary key."""
-        if claimed:
+        self.locked: list[tuple[tuple[str, ...], list[int]]] = []
+        """Pairs of column names, which are () for the primary key, and the columns' positions."""
+        if locked:
             at = {name: position for position, name in enumerate(table.columns)}
-            self.claimed = [
+            self.locked = [
                 (columns, [at[name] for name in columns] or list(table.key))
-                for columns in claimed
+                for columns in locked
                 if at.keys() >= set(columns)
             ]
 
-    def add_written(self, operation: pb.Operation, places: list[Place]) -> None:
+    def add_written(self, operation: pb.Operation, names: list[Place]) -> None:
         kind, new = operation.kind, operation.new
         if not new and kind in READS:
             return
         if key := operation.key:
             if kind in BY_KEYS or operation.rows:
                 keys = unpack_rows(key, self.key_width)
-                places.extend([(self.name, (), pack_row(each)) for each in keys])
+                names.extend([(self.name, (), pack_row(each)) for each in keys])
             else:
-                places.append((self.name, (), key))
+                names.append((self.name, (), key))
         if not new or operation.rows:
             return
-        given = list(operation.columns) or range(self.width)
+        assigned = list(operation.columns) or range(self.width)
         row: Row = ()
-        for columns, positions in self.claimed:
-            if all(at in given for at in positions):
+        for columns, positions in self.locked:
+            if all(at in assigned for at in positions):
                 row = row or unpack_row(new, self.width)
-                places.append(
-                    (self.name, columns, pack_row([row[given.index(at)] for at in positions]))
+                names.append(
+                    (self.name, columns, pack_row([row[assigned.index(at)] for at in positions]))
                 )

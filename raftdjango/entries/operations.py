@@ -1,4 +1,4 @@
-"""One operation of a write-set to and from its protobuf message."""
+"""Encodes and decodes the operations of a write-set."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from raftdjango.sql.values import Row, Value
 
-# By names of our own, since to ask the generated class costs nearly as much as to encode a row.
+# These are copied because a look-up in the generated class costs nearly as much as encoding a row.
 INSERT = pb.Operation.INSERT
 UPDATE = pb.Operation.UPDATE
 DELETE = pb.Operation.DELETE
@@ -52,50 +52,55 @@ BLIND_DELETE = pb.Operation.BLIND_DELETE
 CHANGE_WHERE = pb.Operation.CHANGE_WHERE
 INSERT_STAGED = pb.Operation.INSERT_STAGED
 ROWS_MIN = 500
-"""So many rows changed alike, in a row, are encoded together: that takes a third of the time."""
+"""The minimum length of a run: consecutive operations of one kind on the same table and columns.
+
+A run is encoded as one message, which takes a third of the time.
+"""
 _HEAD_FIELDS = ("columns", "returning", "returning_names", "expected_rows", "without_key")
-"""Of a `BlindInsert` and of its message."""
+"""The fields of a `BlindInsert`, and of its message, that all inserts of one model share."""
 _HEAD = attrgetter(*_HEAD_FIELDS)
 NOW_LENGTH = len("2026-01-01 00:00:00.000")
 
 
 def encode(operation: Operation, message: pb.Operation) -> None:
-    """Fill in everything but the table's position."""
+    """Write `operation` into `message`. The caller sets `message.table`."""
     _ENCODERS[type(operation)](operation, message)
 
 
 def runs(operations: Sequence[Operation]) -> Iterator[Sequence[Operation]]:
-    """The operations, those together that `encode_rows` can encode."""
-    for kind, run in groupby(operations, _likeness):
+    """Yield the operations in groups: each is a run for `encode_rows()`, or a single operation."""
+    for kind, run in groupby(operations, _run_key):
         alike = list(run)
-        if kind[0] in _ROWS and len(alike) >= ROWS_MIN:
+        if kind[0] in _RUN_KINDS and len(alike) >= ROWS_MIN:
             yield alike
         else:
             yield from ((operation,) for operation in alike)
 
 
-def _likeness(operation: Operation) -> tuple[type, int, tuple[int, ...]]:
-    columns = tuple([place for place, _ in operation.changes]) if type(operation) is Update else ()
+def _run_key(operation: Operation) -> tuple[type, int, tuple[int, ...]]:
+    columns = (
+        tuple([position for position, _ in operation.changes]) if type(operation) is Update else ()
+    )
     return type(operation), id(getattr(operation, "table", None)), columns
 
 
 def encode_rows(run: Sequence[Any], message: pb.Operation) -> None:
-    """Fill in changes of many rows, everything but the table's position."""
+    """Write a run of operations into `message`. The caller sets `message.table`."""
     first = run[0]
-    message.kind, message.rows = _ROWS[type(first)], len(run)
+    message.kind, message.rows = _RUN_KINDS[type(first)], len(run)
     if isinstance(first, Insert):
         message.new = pack_rows([each.row for each in run])
         return
     message.key = pack_rows([each.key for each in run])
     message.before = b"".join([each.before for each in run])
     if isinstance(first, Update) and first.changes:
-        message.columns.extend([place for place, _ in first.changes])
+        message.columns.extend([position for position, _ in first.changes])
         message.new = pack_rows([[value for _, value in each.changes] for each in run])
 
 
 def decode_rows(message: pb.Operation, tables: Sequence[Table]) -> list[Operation]:
-    """The operations that `encode_rows` encoded; raises `MalformedCommand`."""
-    if message.table >= len(tables) or message.kind not in _ROWS.values():
+    """Return the operations that `encode_rows()` encoded, or raise `MalformedCommand`."""
+    if message.table >= len(tables) or message.kind not in _RUN_KINDS.values():
         raise MalformedCommand("Rows come together that cannot, or name no table.")
     table, kind = tables[message.table], message.kind
     columns = _positions(message.columns, table)
@@ -121,7 +126,7 @@ def decode_rows(message: pb.Operation, tables: Sequence[Table]) -> list[Operatio
 
 
 def decode(message: pb.Operation, tables: Sequence[Table]) -> Operation:
-    """The operation in the message; raises `MalformedCommand`."""
+    """Return the operation in `message`, or raise `MalformedCommand`."""
     kind = message.kind
     if kind == STATEMENT:
         return _decode_statement(message)
@@ -192,7 +197,7 @@ def _encode_blind_insert(operation: BlindInsert, message: pb.Operation) -> None:
 
 @lru_cache(maxsize=1024)
 def _blind_insert_head(*values: Any) -> bytes:
-    """All but table and row, which is the same for the inserts of one model."""
+    """Encode the `_HEAD_FIELDS` of a blind insert, once for all inserts of a model."""
     fields = dict(zip(_HEAD_FIELDS, values, strict=True))
     return pb.Operation(kind=BLIND_INSERT, **fields).SerializeToString()
 
@@ -225,7 +230,7 @@ def _encode_insert_staged(operation: InsertStaged, message: pb.Operation) -> Non
     message.kind, message.first, message.rows = INSERT_STAGED, operation.first, operation.count
 
 
-_ROWS: dict[type, pb.Operation.Kind] = {Insert: INSERT, Update: UPDATE, Delete: DELETE}
+_RUN_KINDS: dict[type, pb.Operation.Kind] = {Insert: INSERT, Update: UPDATE, Delete: DELETE}
 _ENCODERS: dict[type, Callable[..., None]] = {
     Insert: _encode_insert,
     Update: _encode_update,
@@ -265,9 +270,8 @@ def _before(message: pb.Operation, *, may_be_empty: bool = False) -> bytes:
 
 
 def _positions(repeated: Sequence[int], table: Table) -> tuple[int, ...]:
-    positions = tuple(
-        repeated[:]
-    )  # Iterating over a repeated field ends with an exception, which is slow.
+    # Slicing is faster than iterating over a repeated field, which ends with an exception.
+    positions = tuple(repeated[:])
     if positions and (
         max(positions) >= len(table.columns) or len(set(positions)) != len(positions)
     ):
@@ -318,12 +322,12 @@ def _decode_statement(message: pb.Operation) -> Statement:
 
 def _decode_blind_insert(message: pb.Operation, table: Table) -> BlindInsert:
     row, message.new = message.new, b""
-    columns, *rest = _read_blind_insert_head(message.SerializeToString(), table)
+    columns, *rest = _decode_blind_insert_head(message.SerializeToString(), table)
     return BlindInsert(table, columns, _values(row, columns, table), *rest)
 
 
 @lru_cache(maxsize=1024)
-def _read_blind_insert_head(data: bytes, table: Table) -> tuple[Any, ...]:
+def _decode_blind_insert_head(data: bytes, table: Table) -> tuple[Any, ...]:
     message = pb.Operation.FromString(data)
     return (
         _positions(message.columns, table),
@@ -361,7 +365,7 @@ def _decode_insert_staged(message: pb.Operation, table: Table) -> InsertStaged:
 
 
 def check_staged(first: int, count: int) -> None:
-    """Raise `MalformedCommand` unless staged rows can have these numbers."""
+    """Raise `MalformedCommand` unless `count` staged rows can be numbered from `first`."""
     if not first < first + count <= INTEGER_MAX:
         raise MalformedCommand("A piece has no rows, or their numbers do not fit into 64 bits.")
 

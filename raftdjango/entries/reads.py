@@ -1,4 +1,4 @@
-"""The reads of a serializable transaction to and from their protobuf message."""
+"""Encodes and decodes `Reads`, which the applier checks before it applies a write-set."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftdjango.sql.values import INTEGER_MAX
 
 
 def encode(reads: Reads, message: pb.Reads) -> None:
-    """Fill in the message."""
+    """Write `reads` into `message`."""
     message.SetInParent()
     message.log_index = reads.log_index
     message.tables.extend(reads.tables)
@@ -33,7 +33,7 @@ def encode(reads: Reads, message: pb.Reads) -> None:
 
 
 def decode(message: pb.Reads) -> Reads:
-    """The reads in the message; raises `MalformedCommand`."""
+    """Return the reads in `message`, or raise `MalformedCommand`."""
     if message.log_index > INTEGER_MAX:
         raise MalformedCommand("Reads are of a snapshot that is no log index.")
     queries = tuple([_decode_query(query) for query in message.queries])
@@ -42,10 +42,10 @@ def decode(message: pb.Reads) -> Reads:
 
 def _decode_query(message: pb.Query) -> Query:
     if not is_repeatable(message.sql):
-        # A node that did not know the query could come to another verdict than its peers.
+        # Executing such a query could give this node a different verdict than its peers.
         raise MalformedCommand(
-            "A query of a serializable transaction is none that this version of raftdjango repeats. "
-            "Was it written by a newer version? Upgrade this node."
+            "A query of a serializable transaction is none that this version of raftdjango "
+            "repeats. Was it written by a newer version? Upgrade this node."
         )
     if not 0 < message.columns <= COLUMNS_MAX:
         raise MalformedCommand(f"A query gives {message.columns} columns.")

@@ -1,8 +1,8 @@
-"""Rows as bytes: MessagePack arrays of SQLite storage classes, and their digests.
+"""Encodes rows as MessagePack arrays of SQLite's storage values, and computes their digests.
 
-A protobuf message per value would take five times as long to build and to read.
+A protobuf message for each value would take five times as long to build and to read.
 
-Everything read here may come from another machine, so sizes are bounded before memory is taken.
+The bytes may come from another machine, so decoding limits all sizes before it allocates memory.
 """
 
 from __future__ import annotations
@@ -23,22 +23,25 @@ if TYPE_CHECKING:
     from raftdjango.sql.values import Row, Value
 
 COLUMNS_MAX = 32_767
-"""SQLite's own upper limit of columns in a table."""
+"""The largest number of columns that SQLite allows in a table."""
 PARAMETERS_MAX = 250_000
-"""As many as any SQLite in use takes."""
+"""The largest number of parameters that any common build of SQLite allows in a statement."""
 DIGEST_BYTES = 16
 
 _UNPACK_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
 _UINT64 = re.compile(rb"\xcf[\x80-\xff]")
-"""How MessagePack begins integers beyond SQLite's; without these bytes there is none to look for."""
+"""The first bytes of a MessagePack integer above `INTEGER_MAX`.
+
+Only rows whose encoding contains these bytes have to be checked value by value.
+"""
 _BUFFER_BYTES = 512
-"""To begin with; `packb()` would allocate 256 KiB for each row."""
+"""The initial size of the packer's buffer. `packb()` would allocate 256 KiB for each row."""
 _ROWS_AT_ONCE = 64
-"""Their values are checked together.  No other thread runs meanwhile."""
+"""The number of rows that are checked in one step, during which no other thread can run."""
 
 
 def pack_row(row: Sequence[Value]) -> bytes:
-    """A row as a MessagePack array."""
+    """Encode a row as a MessagePack array."""
     if not STORAGE_TYPES.issuperset(map(type, row)):
         row = storage_row(row)
     packed: bytes = msgpack.Packer(buf_size=_BUFFER_BYTES).pack(row)
@@ -48,7 +51,7 @@ def pack_row(row: Sequence[Value]) -> bytes:
 
 
 def pack_rows(rows: Sequence[Sequence[Value]]) -> bytes:
-    """Rows as `pack_row` packs them, one after the other."""
+    """Encode each row as `pack_row()` does, and concatenate the results."""
     if not STORAGE_TYPES.issuperset(map(type, chain.from_iterable(rows))):
         rows = list(map(storage_row, rows))
     packed = list(map(msgpack.Packer().pack, rows))
@@ -58,10 +61,10 @@ def pack_rows(rows: Sequence[Sequence[Value]]) -> bytes:
 
 
 def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
-    """The row that `pack_row` packed; raises `MalformedCommand`."""
+    """Decode the result of `pack_row()`, or raise `MalformedCommand`."""
     try:
-        # The limits keep a few hostile bytes from reserving gigabytes: nested arrays are read,
-        # and refused below, but none is longer than the row itself may be.
+        # The limits keep a few hostile bytes from reserving gigabytes. A nested array is still
+        # decoded, and refused below, but it cannot be longer than a row.
         row = msgpack.unpackb(
             data,
             use_list=False,
@@ -80,7 +83,7 @@ def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
 
 
 def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
-    """Rows packed one after the other, with nothing between or behind them."""
+    """Decode the result of `pack_rows()`, or raise `MalformedCommand`."""
     unpacker = msgpack.Unpacker(
         use_list=False,
         max_buffer_size=max(len(data), 1),
@@ -123,7 +126,7 @@ def _check(values: Sequence[Any], packed: bytes) -> None:
 
 
 def row_digest(row: Sequence[Value]) -> bytes:
-    """Names a whole row's content in 16 bytes: equal digests, equal storage values."""
+    """Return a 16-byte digest of a row. Rows with equal digests have the same values and types."""
     return blake2b(pack_row(row), digest_size=DIGEST_BYTES).digest()
 
 

@@ -1,1 +1,1 @@
-"""SQL text, values and schemas, as SQLite defines them.  This package imports nothing else of the product."""
+"""SQL text, values and schemas as SQLite defines them. This package imports no other of ours."""

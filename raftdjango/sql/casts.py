@@ -85,14 +85,14 @@ def _compared_parameters(shapes: list[str], column: int) -> range:
 
 
 def is_arithmetic(sql: str) -> bool:
-    """Return whether an expression has only columns, numbers, `?`, parentheses, `+`, `-` and `*`."""
+    """Return whether `sql` has only columns, numbers, `?`, parentheses, `+`, `-` and `*`."""
     return all(
         token.kind is TokenKind.NUMBER or _shape(token) in _IN_ARITHMETIC for token in tokenize(sql)
     )
 
 
 def yields_number(sql: str) -> bool:
-    """Return whether the outermost operation is arithmetic, unlike in `COALESCE(a - 1, b)` or `+a`."""
+    """Return whether the last operation is arithmetic, unlike in `COALESCE(a - 1, b)` or `+a`."""
     depth, before = 0, "("
     operator_depths, operand_depths = [], []
     for token in tokenize(sql):

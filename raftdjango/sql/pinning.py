@@ -1,11 +1,12 @@
-"""Makes `random()`, `CURRENT_TIMESTAMP` and `'now'` give the same on every node.
+"""Makes `random()`, `CURRENT_TIMESTAMP` and `'now'` give the same result on every node.
 
-Every node executes the statements of a migration itself.  So functions that would ask the machine for time
-or chance are replaced by ones that compute the result from the entry's `Pins`.  `unpinnable()` finds SQL for
-which this is impossible, and the backend refuses it.
+Every node executes the statements of a migration itself. The SQL functions that would read the
+clock or draw random numbers are therefore replaced with ones that use the time and the seed in the
+log entry, its `Pins`. `unpinnable()` finds SQL for which that is not enough, and the backend
+refuses such SQL.
 
-SQLite cannot restore a built-in function that was replaced, so the replacements stay on the connection, also
-while nothing is pinned.
+SQLite cannot restore a built-in function once it is replaced, so the replacements stay on the
+connection while nothing is pinned.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _SUBSECOND = frozenset({"subsec", "subsecond"})
 _LOCAL_TIME = frozenset({"localtime", "utc"})
 _TIME_ARGUMENTS = {
-    # Where a time value may stand among the arguments of each function.
+    # The positions of each function's arguments that are time values.
     "date": (0,),
     "time": (0,),
     "datetime": (0,),
@@ -49,7 +50,10 @@ _CURRENT = {
 }
 
 DRAWN_FUNCTIONS = frozenset({*_TIME_ARGUMENTS, "random", "randomblob", "rand", "uuidv4", "uuidv7"})
-"""Those that give what is pinned, and nothing where rows are applied."""
+"""The functions that may read the clock or draw random numbers.
+
+The applier lets them do so only in a statement that has pins, and not while it applies rows.
+"""
 PINNED_FUNCTIONS = DRAWN_FUNCTIONS | _CURRENT.keys()
 FORBIDDEN_FUNCTIONS = {
     "changes": "depends on what the connection did before",
@@ -86,7 +90,7 @@ class PinnedValues(Protocol):
 
 
 class _RandomBytes:
-    """An endless stream of bytes that a seed decides, the same in every version of Python."""
+    """An endless stream of bytes that depends only on a seed, and not on the version of Python."""
 
     def __init__(self, seed: bytes) -> None:
         self._seed = blake2b(seed).digest()
@@ -108,14 +112,16 @@ builtin = _scratch_connection
 
 
 class Pinning:
-    """Puts the replacements on a connection; `pinned()` says what they give."""
+    """Replaces a connection's time and random functions with ones that `pinned()` controls."""
 
     def __init__(
         self, connection: sqlite3.Connection, *, outside: Literal["real", "refused"] = "real"
     ) -> None:
-        """While nothing is pinned the functions behave as SQLite's own (`real`), or fail where
-        they would draw from the machine (`refused`): the applier's rule, since a column's default
-        or a CHECK could otherwise bring each node's own time into a row.
+        """`outside` says what the functions do while nothing is pinned.
+
+        With "real" they behave as SQLite's own. With "refused" they fail if they would read the
+        clock or draw random numbers. The applier needs that, because a column's default or a CHECK
+        constraint could otherwise use each node's own time.
         """
         self._connection = connection
         self._outside = outside
@@ -127,7 +133,7 @@ class Pinning:
 
     @contextmanager
     def pinned(self, pins: PinnedValues) -> Iterator[None]:
-        """For the statement executed inside, the functions compute from these pins."""
+        """Make the functions compute their results from `pins` within the `with` block."""
         self._install()
         before = self._now, self._random
         self._now, self._random = pins.now, _RandomBytes(pins.random_seed)
@@ -148,7 +154,7 @@ class Pinning:
                 create(name, -1, self._time_function(name), deterministic=True)
         create("random", 0, self._random_integer)
         create("randomblob", 1, self._random_blob)
-        # Django's, which has the last two from 6.1 on.
+        # Django adds these functions, the last two since version 6.1.
         create("rand", 0, self._random_fraction)
         create("uuidv4", 0, self._uuid4)
         create("uuidv7", 0, self._uuid7)
@@ -170,19 +176,19 @@ class Pinning:
         return current
 
     def _time_function(self, name: str) -> Any:
-        places = _TIME_ARGUMENTS[name]
+        positions = _TIME_ARGUMENTS[name]
 
         def compute(*arguments: Any) -> Any:
-            values = [_as_sqlite_reads(argument) for argument in arguments]
-            if len(values) == places[0]:
+            values = [_as_time_argument(argument) for argument in arguments]
+            if len(values) == positions[0]:
                 values.append(_NOW)
-            first = values[places[0]] if len(values) > places[0] else None
-            if isinstance(first, str) and first.lower() in _SUBSECOND and len(places) == 1:
-                values.insert(places[0], _NOW)
-            for place in places:
-                if len(values) > place and isinstance(values[place], str):
-                    values[place] = self._time_value(name, values[place])
-            for value in values[places[-1] + 1 :]:
+            first = values[positions[0]] if len(values) > positions[0] else None
+            if isinstance(first, str) and first.lower() in _SUBSECOND and len(positions) == 1:
+                values.insert(positions[0], _NOW)
+            for position in positions:
+                if len(values) > position and isinstance(values[position], str):
+                    values[position] = self._time_value(name, values[position])
+            for value in values[positions[-1] + 1 :]:
                 if isinstance(value, str) and _is_local_time(value):
                     self._refuse_local_time(value)
             marks = ", ".join("?" * len(values))
@@ -206,7 +212,7 @@ class Pinning:
         return int.from_bytes(self._bytes("random()", 8), "big", signed=True)
 
     def _random_blob(self, count: Any) -> bytes:
-        # SQLite: fewer than one byte is one byte.
+        # Like SQLite, return at least one byte.
         return self._bytes("randomblob()", min(max(int(count or 0), 1), RANDOM_BYTES_MAX))
 
     def _random_fraction(self) -> float:
@@ -216,10 +222,11 @@ class Pinning:
         return uuid.UUID(bytes=self._bytes("UUID4()", 16), version=4).hex
 
     def _uuid7(self) -> str:
-        """Milliseconds, version, and the rest as in version 4: RFC 9562, section 5.7."""
+        """Return a UUID of version 7 (RFC 9562, section 5.7) with the pinned time and seed."""
         rest = self._uuid4()[13:]
         if self._now is None:
-            return str(uuid.uuid7().hex)  # type: ignore[attr-defined]  # Python 3.14, as Django needs
+            # Django offers this function only on Python 3.14 and later, which have `uuid7()`.
+            return str(uuid.uuid7().hex)  # type: ignore[attr-defined]
         ms = (dt.datetime.fromisoformat(f"{self._now}Z") - _EPOCH) // dt.timedelta(milliseconds=1)
         return f"{ms:012x}7{rest}"
 
@@ -234,8 +241,11 @@ def _is_local_time(modifier: str) -> bool:
     return modifier.strip().lower() in _LOCAL_TIME
 
 
-def _as_sqlite_reads(argument: Any) -> Any:
-    """A blob is read as text, and text up to its first NUL: both can spell 'now'."""
+def _as_time_argument(argument: Any) -> Any:
+    """Convert an argument as SQLite's time functions do, to recognise every spelling of 'now'.
+
+    They read a blob as text, and a text only up to its first NUL.
+    """
     if isinstance(argument, bytes):
         argument = argument.decode("utf-8", "replace")
     return argument.partition("\0")[0] if isinstance(argument, str) else argument
@@ -278,12 +288,12 @@ def has_word(sql: str, word: str) -> bool:
 
 
 def unpinnable(sql: str, *, in_time_zone: bool = False) -> str | None:
-    """Why a statement could give different results on different nodes; None: it cannot.
+    """Return why a statement could give different results on different nodes, or None.
 
-    `in_time_zone`: where that of the machine may decide.
+    With `in_time_zone`, the statement may depend on the machine's time zone.
 
-    Judged by the text alone, on the safe side: a column that has the name of a table of SQLite's
-    that describes one node is refused in vain, nothing is let through by a quoted name.
+    The check looks only at the text and errs on the safe side. It needlessly refuses a column named
+    like one of SQLite's diagnostic tables, but quoting a forbidden name does not hide it.
     """
     in_time_function = [False]  # One item for each open parenthesis.
     for before, token in pairwise(chain([NO_TOKEN], tokenize(sql))):
@@ -300,7 +310,7 @@ def unpinnable(sql: str, *, in_time_zone: bool = False) -> str | None:
             function = before.unquoted.lower() if before.is_identifier else ""
             if function in FORBIDDEN_FUNCTIONS:
                 return f"{function}() {FORBIDDEN_FUNCTIONS[function]}"
-            # To Django's functions 'UTC' is the name of a zone.
+            # In the arguments of Django's functions, 'UTC' names a time zone and is no modifier.
             is_within = in_time_function[-1] and not function.startswith("django_")
             in_time_function.append(is_within or function in _TIME_ARGUMENTS)
         elif token.symbol == ")" and len(in_time_function) > 1:

@@ -1,4 +1,7 @@
-"""Text that is no UTF-8.  SQLite stores it as it is, and Python's driver can neither fetch nor bind it."""
+"""Fetches text that is not valid UTF-8.
+
+SQLite stores such text unchanged, but Python's driver can neither fetch nor bind it.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _TEXT_FACTORY: Any = vars(sqlite3.Connection)["text_factory"]
-"""The driver's own attribute, which the backend's connection hides."""
+"""The driver's own `text_factory` descriptor, which the backend's connection class overrides."""
 
 
 class RawText(bytes):
-    """The bytes of such a text."""
+    """The bytes of a TEXT value that is not valid UTF-8."""
 
     __slots__ = ()
 
@@ -27,9 +30,9 @@ def _text(data: bytes) -> str | RawText:
 
 
 def read_any_text(connection: sqlite3.Connection, read: Callable[[], T]) -> tuple[T, bool]:
-    """Call `read`, and once more with a slower way of fetching if it meets such a text.
+    """Call `read`. If it meets invalid UTF-8, call it again with a slower text factory.
 
-    Returns its result, and whether there is `RawText` in what it has fetched.
+    Return the result of `read`, and whether the rows that it fetched contain `RawText`.
     """
     try:
         return read(), False

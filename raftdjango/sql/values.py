@@ -168,8 +168,8 @@ def evaluate(expression: str, parameters: Sequence[Any] = ()) -> Value:
 
 @lru_cache(maxsize=1)
 def _scratch_connection() -> sqlite3.Connection:
-    # All threads share this connection. From Python 3.12 on they could also share a cached statement
-    # and get each other's results: https://github.com/python/cpython/issues/118172
+    # All threads share this connection. From Python 3.12 on they could also share a cached
+    # statement and get each other's results: https://github.com/python/cpython/issues/118172
     connection = sqlite3.connect(
         ":memory:", isolation_level=None, check_same_thread=False, cached_statements=0
     )

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from raftdjango.backends.sqlite3.blind.by_key import BlindTable
 from raftdjango.backends.sqlite3.capture.tables import read_spec
-from raftdjango.sql.values import NotBindable, bound_row
+from raftdjango.sql.values import bound_row
 from tests.backend.blind_models import (
     Colour,
     Drawn,
@@ -161,12 +161,6 @@ def test_adapters_of_the_driver_are_used() -> None:
     row = bound_row([True, Decimal("1.50"), dt.date(2024, 5, 6), float("nan"), Level.HIGH])
     assert row == (1, "1.50", "2024-05-06", None, 2)
     assert [type(value) for value in row] == [int, str, str, type(None), int]
-
-
-@pytest.mark.parametrize("value", [2**63, -(2**63) - 1, object(), [1], 1j])
-def test_what_the_driver_refuses_is_left_to_it(value: Any) -> None:
-    with pytest.raises(NotBindable):
-        bound_row([value])
 
 
 @committed

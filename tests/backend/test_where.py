@@ -1,4 +1,4 @@
-"""An UPDATE or DELETE with a condition travels as such, and does what executing it would have done."""
+"""An UPDATE or DELETE that is sent as its condition has the same effect as executing it."""
 
 from __future__ import annotations
 

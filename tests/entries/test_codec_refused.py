@@ -1,4 +1,4 @@
-"""What is not understood, or makes no sense, is refused and not skipped."""
+"""The codec refuses unknown or invalid parts of an entry, and never skips them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.codec import LARGE_BYTES, LATELY_BYTES_MAX
+from raftdjango.entries.codec import CACHED_BYTES_MAX, LARGE_BYTES
 
 T = Table("t", ("a", "b"), (0,))
 
@@ -144,7 +144,7 @@ def _varint(number: int) -> list[int]:
 @pytest.mark.parametrize("large", [False, True])
 def test_a_field_of_a_newer_version_is_refused_and_not_skipped(large, monkeypatch):
     monkeypatch.setattr(codec, "LARGE_BYTES", 0 if large else LARGE_BYTES)
-    codec._decode_lately.cache_clear()
+    codec._decode_cached.cache_clear()
     with pytest.raises(MalformedCommand, match=r"field 99.*newer version\? Upgrade this node"):
         decode_command(_unknown_field(_message(kind=1, new=b"\x92\x01\x01")))
     inner = _unknown_field(pb.Operation(kind=1, new=b"\x92\x01\x01"))
@@ -181,7 +181,7 @@ def test_what_was_decoded_a_moment_ago_is_not_decoded_again():
 
 
 def test_large_commands_are_not_remembered():
-    data = insert_of("x" * LATELY_BYTES_MAX)
+    data = insert_of("x" * CACHED_BYTES_MAX)
     assert decode_command(data) is not decode_command(data)
 
 

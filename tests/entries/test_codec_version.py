@@ -1,4 +1,4 @@
-"""The format itself: entries stay in logs for years."""
+"""The encoded bytes must not change, because entries stay in logs for years."""
 
 from __future__ import annotations
 

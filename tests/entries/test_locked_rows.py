@@ -1,4 +1,4 @@
-"""Which claimed rows a command writes, and claims as they travel."""
+"""How the names of locked rows are encoded, and which locked rows a command writes."""
 
 from __future__ import annotations
 
@@ -90,10 +90,10 @@ def test_columns_that_the_write_set_does_not_have_are_not_found() -> None:
 
 
 def test_only_the_applier_knows_the_rows_of_a_condition() -> None:
-    claimed = {"seat": [KEY]}
-    assert written(command(ChangeWhere(SEATS, (), "", ())), claimed) is None
-    assert written(command(ChangeWhere(OTHER, (), "", ())), claimed) == []
-    assert written(b"\xff\xff", claimed) == []
+    locked = {"seat": [KEY]}
+    assert written(command(ChangeWhere(SEATS, (), "", ())), locked) is None
+    assert written(command(ChangeWhere(OTHER, (), "", ())), locked) == []
+    assert written(b"\xff\xff", locked) == []
 
 
 def test_many_rows_and_rows_beside_statements_are_known() -> None:
@@ -122,9 +122,9 @@ def test_writes_are_known_by_their_first_bytes(proposal_id: bytes, expires_at_ms
     assert is_write(b"\xff\xff")
 
 
-def test_claims_travel_in_their_order() -> None:
-    claims = [seat(1), seat(2), at("A", None), seat(3), LockedRow("pair", (), ("a", b"\0", 1.5))]
-    assert decode_locked_rows(encode_locked_rows(claims)) == list(map(place_of, claims))
+def test_locked_rows_keep_their_order() -> None:
+    locks = [seat(1), seat(2), at("A", None), seat(3), LockedRow("pair", (), ("a", b"\0", 1.5))]
+    assert decode_locked_rows(encode_locked_rows(locks)) == list(map(place_of, locks))
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_claims_travel_in_their_order() -> None:
         {"seat": 1},
     ],
 )
-def test_what_is_no_claims_is_refused(wrong: object) -> None:
+def test_malformed_locked_rows_are_refused(wrong: object) -> None:
     with pytest.raises(MalformedCommand):
         decode_locked_rows(msgpack.packb(wrong))
     with pytest.raises(MalformedCommand):

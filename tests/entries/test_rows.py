@@ -10,7 +10,7 @@ import pytest
 from django.utils.safestring import mark_safe
 
 from raftdjango.entries import MalformedCommand, pack_row, row_digest, unpack_row
-from raftdjango.entries.rows import pack_rows, unpack_rows
+from raftdjango.entries.rows import pack_rows, rows_digest, unpack_rows
 from raftdjango.sql.digests import tables_digest, user_tables
 from raftdjango.sql.values import storage_row
 
@@ -100,3 +100,10 @@ def test_many_rows_are_packed_as_single_ones(count):
 def test_a_wrong_row_is_found_behind_any_number_of_others(before, wrong, words):
     with pytest.raises(MalformedCommand, match=words):
         unpack_rows(pack_row((1, 2)) * before + wrong, 2)
+
+
+def test_the_digest_of_a_result_does_not_depend_on_the_order_of_its_rows():
+    rows = [(1, "a"), (2, None), (1, "a")]
+    assert rows_digest(rows) == rows_digest(rows[::-1])
+    others = [rows[:2], [*rows, rows[0]], [(1, "a"), (2, ""), (1, "a")], [(1.0, "a"), *rows[1:]]]
+    assert len({rows_digest(rows), *map(rows_digest, others)}) == 5

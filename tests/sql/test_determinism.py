@@ -1,4 +1,4 @@
-"""Which queries are repeated at their transaction's place in the log, and how results are named."""
+"""Which queries the applier may repeat, and with which parameters."""
 
 from __future__ import annotations
 
@@ -154,6 +154,23 @@ def test_parameters_of_which_sqlite_might_make_an_inexact_number(text):
     assert not are_repeatable_parameters((text,))
 
 
+@pytest.mark.parametrize(
+    ("sql", "accepted"),
+    [
+        ("SELECT x'00ff' FROM t", True),
+        ("SELECT x'1e05' FROM t", False),
+        ("SELECT x'1e05''a' FROM t", True),
+        ("SELECT a\vFROM t", True),
+        ("\ufeffSELECT a FROM t", False),
+        ('SELECT "" FROM t', False),
+        ("SELECT 1_0 FROM t", False),
+    ],
+)
+def test_oddities_of_the_format_stay(sql, accepted):
+    """A node of an earlier release gives these answers, and all nodes must agree."""
+    assert is_repeatable(sql) is accepted
+
+
 def test_a_float_cannot_be_a_parameter():
     assert are_repeatable_parameters((None, 1, "a", "12", "1.5x", b"1.5", "2026-01-02", ""))
     assert not are_repeatable_parameters((1, 1.5))
@@ -162,10 +179,3 @@ def test_a_float_cannot_be_a_parameter():
 def test_a_text_that_begins_with_a_million_digits_is_no_number():
     """A pattern that backtracks over the digits would take hours."""
     assert are_repeatable_parameters(("1" * 10**6 + "x",))
-
-
-def test_results_are_named_by_their_rows_in_any_order():
-    rows = [(1, "a"), (2, None), (1, "a")]
-    assert rows_digest(rows) == rows_digest(rows[::-1])
-    others = [rows[:2], [*rows, rows[0]], [(1, "a"), (2, ""), (1, "a")], [(1.0, "a"), *rows[1:]]]
-    assert len({rows_digest(rows), *map(rows_digest, others)}) == 5

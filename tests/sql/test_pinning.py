@@ -1,4 +1,4 @@
-"""What a statement draws from the machine is drawn from its pins instead, or refused."""
+"""A statement gets its time and random numbers from its pins, or is refused."""
 
 from __future__ import annotations
 

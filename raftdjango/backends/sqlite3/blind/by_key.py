@@ -164,7 +164,7 @@ def insert_operation(
 def _split_returning(
     columns: tuple[str, ...], *names: str
 ) -> tuple[tuple[int, ...], tuple[str, ...]]:
-    """Return the positions of the `names` that are in `columns`, and the other (generated) names."""
+    """Split `names` into positions in `columns` and the names of generated columns."""
     positions = tuple(columns.index(name) for name in names if name in columns)
     return positions, tuple(name for name in names if name not in columns)
 
@@ -184,7 +184,7 @@ class _ByKey(NamedTuple):
 
 
 def update_operation(table: BlindTable, sql: str, parameters: Sequence[Any]) -> BlindUpdate | None:
-    """Return the operation for a statement like `UPDATE t SET a = %s, b = NULL WHERE t.key = %s`."""
+    """Return the operation for SQL like `UPDATE t SET a = %s, b = NULL WHERE t.key = %s`."""
     update, spec = table.parsed(sql, _parse_update), table.spec
     if update is None or len(parameters) != update.nulls.count(False) + update.key_count:
         return None
@@ -200,7 +200,7 @@ def update_operation(table: BlindTable, sql: str, parameters: Sequence[Any]) -> 
 
 
 def delete_operation(table: BlindTable, sql: str, parameters: Sequence[Any]) -> BlindDelete | None:
-    """Return the operation for a statement like `DELETE FROM t WHERE t.key IN (%s, %s)`."""
+    """Return the operation for SQL like `DELETE FROM t WHERE t.key IN (%s, %s)`."""
     delete = table.parsed(sql, _parse_delete)
     if delete is None or len(parameters) != delete.key_count:
         return None

@@ -20,7 +20,7 @@ SETTINGS = "benchmarks.project.settings"
 
 
 def manage(environment: dict[str, str], *arguments: str) -> str:
-    """Run a management command of the benchmark's project; its output."""
+    """Run a management command of the benchmark's project, and return its output."""
     return subprocess.run(
         [sys.executable, "-m", "django", *arguments],
         env=environment,
@@ -32,11 +32,11 @@ def manage(environment: dict[str, str], *arguments: str) -> str:
 
 
 class System(ABC):
-    """Something that keeps a Django project's rows."""
+    """A database system under test."""
 
     name: ClassVar[str]
     placements: ClassVar[tuple[str, ...]] = ("",)
-    """Where writers can be put; more than one for a cluster."""
+    """The places where writers can run. Only a cluster has more than one."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / self.name
@@ -45,25 +45,25 @@ class System(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Start, and make the tables."""
+        """Start the system, and make the tables."""
 
     @abstractmethod
     def database(self, node: str) -> dict[str, Any]:
-        """The `DATABASES` entry with which a writer reaches node `node`."""
+        """Return the `DATABASES` entry with which a writer reaches a node."""
 
     def node_of(self, placement: str, writer: int) -> str:
         """Return the node that a writer uses."""
         return "n1"
 
     def environment(self, node: str) -> dict[str, str]:
-        """Environment of a writer on node `node`."""
+        """Return the environment variables of a writer on a node."""
         return os.environ | {
             "DJANGO_SETTINGS_MODULE": SETTINGS,
             "BENCH_DATABASE": json.dumps(self.database(node)),
         }
 
     def counters(self) -> dict[str, int]:
-        """Counters of interest, to be subtracted around a run."""
+        """Return the system's counters, which are read before and after a measurement."""
         return {}
 
     def stop(self) -> None:
@@ -79,7 +79,7 @@ class System(ABC):
 
 
 class StockSQLite(System):
-    """Django's own backend on one local file, every commit synced."""
+    """Django's own backend on one local file, which syncs every commit."""
 
     name = "sqlite"
 
@@ -105,7 +105,7 @@ class PostgreSQL(System):
 
     @staticmethod
     def programs() -> Path | None:
-        """Folder of PostgreSQL's programs, newest version; None where it is not installed."""
+        """Return the folder with the newest PostgreSQL's programs, or None if it is not installed."""
         found = sorted(
             Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda p: int(p.parts[4])
         )
@@ -192,7 +192,7 @@ class PostgreSQL(System):
 
 
 class Floor(System):
-    """Three bare loops: see `benchmarks.floor`."""
+    """Three nodes that do the least that replication needs: see `benchmarks.floor`."""
 
     name = "floor"
     module = "benchmarks.floor.node"
@@ -216,7 +216,7 @@ class Floor(System):
 
 
 class NoRaft(Floor):
-    """The same with the product's backend and applier: see `benchmarks.floor.applying`."""
+    """The floor with raftdjango's backend and applier: see `benchmarks.floor.applying`."""
 
     name = "no-raft"
     module = "benchmarks.floor.applying"

@@ -1,4 +1,4 @@
-"""Source distributions of PyPI, which have tests that what is installed has not.
+"""Source distributions from PyPI, which contain the tests that installed packages lack.
 
 pip fetches them into a cache outside the repository when they are missing.
 """
@@ -20,7 +20,9 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "raftdj
 
 
 def sources(name: str, versions: str) -> Path:
-    """The extracted folder; of several versions that are there, the newest."""
+    """Return the extracted folder of a distribution, preferring the newest cached version that
+    fits.
+    """
     prefix = f"{name.lower()}-"
     wanted = SpecifierSet(versions)
     cached = {Version(folder.name.removeprefix(prefix)): folder for folder in _folders(prefix)}
@@ -30,9 +32,9 @@ def sources(name: str, versions: str) -> Path:
 
 
 def installed(folder: Path, needs: Sequence[str] = ()) -> Path:
-    """Where the package of such a folder is installed; some ask for their metadata.
+    """Install the package of a source folder, since some read their metadata, and return where.
 
-    `needs`: all others that go with it, which are not looked for.
+    `needs` must name all of its dependencies, because pip does not resolve them here.
     """
     target = CACHE / "installed" / folder.name
     if not target.exists():
@@ -46,7 +48,8 @@ def _folders(prefix: str) -> list[Path]:
 
 def _fetch(name: str, versions: str) -> Path:
     CACHE.mkdir(parents=True, exist_ok=True)
-    # Moved when it is whole: others may look, or fetch the same.
+    # The folder is moved when it is complete, since other processes may look for it or fetch it
+    # too.
     with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
         only_sources = ["--no-deps", "--no-binary", ":all:"]
         _pip("download", *only_sources, "--dest", temporary, f"{name}{versions}")
@@ -61,7 +64,7 @@ def _fetch(name: str, versions: str) -> Path:
 
 
 def _pip(command: str, *arguments: str) -> None:
-    """Run pip with the present Python; what it prints is of interest where it fails."""
+    """Run pip with this Python, and show its output only if it fails."""
     called = [sys.executable, "-m", "pip", command, "--quiet", *arguments]
     done = subprocess.run(called, capture_output=True, text=True, check=False)
     if done.returncode:

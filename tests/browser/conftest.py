@@ -24,13 +24,13 @@ START_TIMEOUT_S = 400
 
 @dataclass(frozen=True)
 class Demo:
-    """A demo that runs, or did."""
+    """The folder and the ports of a demo, which may be running or stopped."""
 
     folder: Path
     layout: Layout
 
     def command(self, *arguments: str, node_id: str = "n1") -> str:
-        """Run one `manage.py` command as a node's operator would; what it prints."""
+        """Run a `manage.py` command as a node's operator would, and return what it printed."""
         environment = {
             **os.environ,
             "DEMO_FOLDER": str(self.folder),
@@ -96,7 +96,7 @@ def chromium() -> Iterator[Any]:
 
 @pytest.fixture
 def new_page(chromium: Any) -> Iterator[Callable[..., Any]]:
-    """Makes pages of visitors that know nothing of each other; none may meet an error."""
+    """A function that opens a page for a new visitor. No page may meet a script or console error."""
     with ExitStack() as stack:
         complaints: list[str] = []
 
@@ -117,7 +117,7 @@ def new_page(chromium: Any) -> Iterator[Callable[..., Any]]:
 
 @pytest.fixture(scope="session")
 def picture() -> Callable[[Any, str], None]:
-    """Saves a page's picture for people to look at."""
+    """A function that saves a screenshot of a page in `artifacts`, for people to look at."""
     ARTIFACTS.mkdir(exist_ok=True)
 
     def save(page: Any, name: str) -> None:

@@ -22,15 +22,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture
 def bare_cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Three nodes, not started; every test ends with equal databases on the nodes that run."""
-    # Generous: starting a node takes seconds where processors are shared.
+    """Three nodes that the test has to start."""
+    # The timeout is generous, since a node takes seconds to start on a busy machine.
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def cluster(bare_cluster: Cluster) -> Iterator[Cluster]:
-    """Three running nodes with the project's tables."""
+    """Three running nodes with the project's tables, whose databases must be equal in the end."""
     bare_cluster.start_and_migrate()
     yield bare_cluster
     bare_cluster.assert_equal()
@@ -39,7 +39,7 @@ def cluster(bare_cluster: Cluster) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three running nodes with the project's tables, for tests that leave them in good health."""
+    """Three running nodes for all tests of a module, which have to leave them healthy."""
     with Cluster(tmp_path_factory.mktemp("running"), COMMIT_TIMEOUT_S=30) as cluster:
         cluster.start_and_migrate()
         yield cluster
@@ -48,7 +48,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def shared(running: Cluster) -> Iterator[Cluster]:
-    """`running` with workers of one's own, and rows that other tests have left."""
+    """The module's cluster for one test, with new workers but with the rows of earlier tests."""
     yield running
     running.assert_equal()
     running.dismiss_workers()
@@ -58,7 +58,7 @@ def shared(running: Cluster) -> Iterator[Cluster]:
 def running_site(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
-    """One site serves all tests of a module, whose `SETTINGS` it has."""
+    """One site for all tests of a module, with the module's `SETTINGS` in `RAFTDJANGO`."""
     settings = getattr(request.module, "SETTINGS", {})
     with Cluster(
         tmp_path_factory.mktemp("site"),
@@ -73,11 +73,11 @@ def running_site(
 
 @pytest.fixture
 def site(request: pytest.FixtureRequest, running_site: Site) -> Iterator[Site]:
-    """All databases are equal in the end."""
+    """The module's site for one test, whose databases must be equal in the end."""
     failed = request.session.testsfailed
     yield running_site
     if request.session.testsfailed > failed:
-        running_site.dismiss_workers()  # They may still be at it, and would answer the next test.
+        running_site.dismiss_workers()  # They may still be busy, and would answer the next test.
     running_site.cluster.assert_equal()
 
 
@@ -89,7 +89,7 @@ def former(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def case() -> str:
-    """The names of a test's rows begin with this."""
+    """A unique prefix for the names of a test's rows."""
     return f"case{next(_cases):03}"
 
 

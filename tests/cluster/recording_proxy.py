@@ -12,7 +12,7 @@ STATUS = re.compile(rb"HTTP/1\.1 (\d{3}) ")
 
 
 class Recorder(socketserver.ThreadingTCPServer):
-    """Listens where a node is reached, and passes everything on to where it listens."""
+    """A proxy that listens at a node's URL, and forwards everything to the node's real port."""
 
     daemon_threads = True
     allow_reuse_address = True
@@ -21,7 +21,7 @@ class Recorder(socketserver.ThreadingTCPServer):
         super().__init__(("127.0.0.1", port), _Connection)
         self.target = target
         self.answered: list[bytearray] = []
-        """All that was said on each connection that the node has begun to answer."""
+        """The bytes sent to the node on each connection that it has begun to answer."""
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
     def close(self) -> None:
@@ -62,8 +62,8 @@ class _Connection(socketserver.BaseRequestHandler):
             self.request.shutdown(socket.SHUT_RDWR)
 
 
-def say_again(request: bytes, address: tuple[str, int]) -> int:
-    """Say what was recorded, byte by byte; the status that it is answered with."""
+def send_again(request: bytes, address: tuple[str, int]) -> int:
+    """Send a recorded request again, and return the HTTP status of the response."""
     with socket.create_connection(address, 10) as connection:
         with suppress(ConnectionError):  # The node need not listen to the end.
             connection.sendall(request)

@@ -14,17 +14,20 @@ from tests.waiting import wait_until
 
 ROUNDS = 10
 NEVER_S = 600
-"""A time limit that no test outlasts, so that what is to happen must have another cause."""
-PATIENT = {"LOCK_YIELD_MS": 60_000}
+"""A timeout that no test reaches, so whatever the test waits for must have another cause."""
+SLOW_TO_YIELD = {"LOCK_YIELD_MS": 60_000}
 """With these settings a busy machine cannot make a holder of the write lock look idle."""
 
-# These are the machines of a case's processes, by number.
+# Each tuple has the number of the machine for each process of a test case.
 ONE, TWO, THREE = (0, 0), (0, 1), (0, 0, 1, 2)
 machines = pytest.mark.parametrize("machines", [ONE, TWO], ids=["one machine", "two machines"])
 
 
 class Site:
-    """Three machines, of which the last one leads. To start a worker takes longer than most cases."""
+    """Three machines, numbered so that the last one leads.
+
+    Workers are reused, since starting one takes longer than most test cases.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -36,7 +39,7 @@ class Site:
         return [*(name for name in self.cluster.names if name != leader), leader][machine]
 
     def worker(self, machine: int, number: int = 0, mode: str = "", **options: Any) -> Worker:
-        """Return one of a machine's processes, which has this `transaction_mode` and other `OPTIONS`."""
+        """Return a machine's worker that has this number, `transaction_mode` and other `OPTIONS`."""
         name = self.name(machine)
         key = repr((name, number, mode, options))
         if key not in self._workers:
@@ -59,9 +62,9 @@ class Site:
         rounds: int = ROUNDS,
         mode: str = "",
     ) -> list[list[Any]]:
-        """Have a process on each machine do something at the same moment, so many times.
+        """Let a worker on each of `machines` run an action at the same moment, `rounds` times.
 
-        Return what it gave in each process. It must raise nothing.
+        Return the action's results in each worker, and assert that it raised nothing.
         """
         workers = [
             self.worker(machine, machines[:place].count(machine), mode)
@@ -78,7 +81,7 @@ class Site:
         return [result["gave"] for result in results]
 
     def see_traffic(self, case: str) -> None:
-        """Wait until rows of another machine arrive here, one after another."""
+        """Wait until the first machine has received two more rows of the `traffic` fixture."""
         names = f"{case} traffic"
         seen = len(self.worker(0).call("items", names))
         wait_until(lambda: len(self.worker(0).call("items", names)) > seen + 1, "traffic")

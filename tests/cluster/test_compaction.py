@@ -18,7 +18,7 @@ ENOUGH = 40
 
 
 class Ballast:
-    """Blocks of four mebibytes, written on one node."""
+    """A worker on one node that writes transactions of four mebibytes."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self._worker: Worker = cluster.worker(name)

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.sites import ONE, PATIENT, ROUNDS, THREE, TWO, Site
+from tests.cluster.sites import ONE, ROUNDS, SLOW_TO_YIELD, THREE, TWO, Site
 
-SETTINGS = PATIENT
+SETTINGS = SLOW_TO_YIELD
 pytestmark = pytest.mark.usefixtures("traffic")
 
 Race = Callable[..., list[list[Any]]]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.recording_proxy import Recorder, say_again
+from tests.cluster.recording_proxy import Recorder, send_again
 from tests.harness import Cluster, dump
 
 REFUSED = {401, 409}
@@ -51,9 +51,9 @@ def test_recorded_connections_change_nothing(
 
     for name in cluster.names:
         for request in heard[name]:
-            assert say_again(request, recorders[name].target) in REFUSED, request[:300]
+            assert send_again(request, recorders[name].target) in REFUSED, request[:300]
     for request in heard[follower][-20:]:  # and where it was not meant for
-        assert say_again(request, recorders[leader].target) in REFUSED, request[:300]
+        assert send_again(request, recorders[leader].target) in REFUSED, request[:300]
     assert {name: everything(cluster, name) for name in cluster.names} == before
 
     cluster.kill(follower)
@@ -61,7 +61,7 @@ def test_recorded_connections_change_nothing(
     cluster.await_status(follower)
     cluster.leader()
     for request in heard[follower]:
-        assert say_again(request, recorders[follower].target) in REFUSED, request[:300]
+        assert send_again(request, recorders[follower].target) in REFUSED, request[:300]
     assert {name: everything(cluster, name) for name in cluster.names} == before
     cluster.worker(follower).call("create_item", "after")
     cluster.assert_equal()

@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from tests.cluster.sites import PATIENT, ROUNDS, Site, machines
+from tests.cluster.sites import ROUNDS, SLOW_TO_YIELD, Site, machines
 from tests.harness import WorkerError
 
-SETTINGS = PATIENT
+SETTINGS = SLOW_TO_YIELD
 
 
 @machines

@@ -37,7 +37,7 @@ class Gunicorn(Server):
 
 
 class OneFile:
-    """Stock SQLite in WAL mode."""
+    """The deployment on stock SQLite in WAL mode."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
@@ -73,7 +73,7 @@ class OneFile:
 
 
 class ThreeNodes(OneFile):
-    """A cluster of real raftnodes."""
+    """The deployment on a cluster of real raftnodes."""
 
     def __init__(self, folder: Path, **raftdjango: Any) -> None:
         super().__init__(folder)

@@ -13,7 +13,7 @@ from tests.tasks.machines import Machines
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """Three nodes with a scheduler and a worker each, for all tests of a module: they take long to start."""
+    """Three machines with beat and worker. A module's tests share them, since they start slowly."""
     folder = tmp_path_factory.mktemp("machines")
     with (
         closing(Redis(folder / "redis")) as broker,

@@ -13,17 +13,17 @@ from tests.waiting import TIMEOUT_S, wait_until
 
 
 class Machines(Cluster):
-    """Nodes with a beat and a worker each, once they are started."""
+    """A cluster whose machines can each run a Celery beat and a Celery worker."""
 
     def __init__(self, folder: Path, broker: Broker, **options: Any) -> None:
         self.notes_file = folder / "notes"
         self.broker = broker
-        """Of the processes that are started from now on."""
+        """The broker of the processes that start from now on."""
         super().__init__(folder, django_settings="tests.tasks.shop.settings", **options)
         self.fast: dict[str, Any] = {}
-        """For `tests.tasks.shop.fast`."""
+        """The beginning and the speed of the clock in `tests.tasks.shop.fast`."""
         self.processes: dict[tuple[str, str], Process] = {}
-        self._standing: dict[str, Worker] = {}
+        self._lasting_workers: dict[str, Worker] = {}
 
     def environment(self, name: str) -> dict[str, str]:
         return super().environment(name) | {
@@ -49,36 +49,36 @@ class Machines(Cluster):
             self.processes[kind, name] = self.spawn(name, command, log=f"{kind}.log")
 
     def stop_process(self, kind: str, name: str) -> None:
-        """Ask politely, and wait for its end."""
+        """Send SIGTERM to a machine's `beat` or `worker`, and wait until it has ended."""
         process = self.processes.pop((kind, name))
         process.terminate()
         process.wait(TIMEOUT_S)
 
     def kill_process(self, kind: str, name: str) -> None:
-        """`kill -9`."""
+        """Send SIGKILL to a machine's `beat` or `worker`, and wait until it has ended."""
         process = self.processes.pop((kind, name))
         process.kill()
         process.wait()
 
     def notes(self, kind: str) -> list[dict[str, Any]]:
-        """What tasks have written down."""
+        """Return the records of this kind that tasks have written."""
         if not self.notes_file.exists():
             return []
         lines = map(json.loads, self.notes_file.read_text().splitlines())
         return [line for line in lines if line["kind"] == kind]
 
     def runs(self, name: str) -> list[dict[str, Any]]:
-        """Those of the task `tick` with this name."""
+        """Return the records of the runs of the task `tick` with this name."""
         return [run for run in self.notes("run") if run["name"] == name]
 
     def call(self, name: str, script: str, *arguments: Any) -> Any:
-        """Run a script on a machine, in a process that stays for all tests."""
-        if name not in self._standing:
-            self._standing[name] = self.worker(name)
-        return self._standing[name].call(script, *arguments)
+        """Run a script on a machine, in a worker that is reused by later calls."""
+        if name not in self._lasting_workers:
+            self._lasting_workers[name] = self.worker(name)
+        return self._lasting_workers[name].call(script, *arguments)
 
     def active(self) -> str:
-        """Wait until a scheduler is active whose process lives; its machine."""
+        """Wait until the active scheduler is a living process, and return the name of its machine."""
 
         def living() -> str:
             said = self.call(self.names[0], "active_scheduler")

@@ -20,11 +20,11 @@ from tests.workloads.kinds.base import Client, Declined
 from tests.workloads.models import Element, Numbers
 
 PAUSE_S = 0.05
-"""After a failure for want of a cluster: it would fail at once again, thousands of times."""
+"""A client pauses after `ClusterUnavailable`, or it would fail thousands of times in a row."""
 
 
 def change_schema() -> int:
-    """As migrations do: each editor is one entry of the log; lost ones are done again."""
+    """Change the schema as migrations do, retrying conflicts. Return the number of changes."""
 
     field = models.IntegerField(null=True)
     field.set_attributes_from_name("more")
@@ -58,14 +58,14 @@ def final(names: Sequence[str]) -> dict[str, Any]:
 
 
 def serve(port: int) -> None:
-    """Serve the site from here on."""
+    """Serve the site in a background thread."""
 
     server = make_server("127.0.0.1", port, get_wsgi_application(), _Server, _Quiet)
     threading.Thread(target=server.serve_forever, daemon=True).start()
 
 
 def run(orders: Sequence[dict[str, Any]], history: str, stop_file: str) -> int:
-    """Run clients until a file appears; how many operations they made."""
+    """Run clients until a file appears, and return how many operations they made."""
 
     recorder = Recorder(Path(history))
     counts: list[int] = []
@@ -82,7 +82,7 @@ def run(orders: Sequence[dict[str, Any]], history: str, stop_file: str) -> int:
 
 
 class _Server(WSGIServer):
-    """A thread for each request, as under most servers."""
+    """A WSGI server with a thread for each request, like most servers."""
 
     def process_request(self, request: Any, client_address: Any) -> None:
         threading.Thread(target=self._answer, args=(request, client_address), daemon=True).start()
@@ -121,7 +121,7 @@ def _run(order: dict[str, Any], recorder: Recorder, stop_file: Path, counts: lis
 
 
 def _perform(workload: Any, client: Client, action: str, argument: Any) -> tuple[Any, Any, str]:
-    """Outcome, result and error; after an unexpected error the outcome is unknown."""
+    """Return an operation's outcome, result and error. An unexpected error leaves it unknown."""
 
     try:
         return Outcome.OK, workload.perform(client, action, argument), ""

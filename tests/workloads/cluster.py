@@ -14,12 +14,13 @@ from tests.workloads.history import Operation, read
 from tests.workloads.links import Links
 
 COMMIT_TIMEOUT_S = 5
-"""Short, so that outcomes get unknown; longer than it takes to start a node that was killed, so that
-its clients propose again what it may have had in its log."""
+"""The timeout is short, so that some outcomes are unknown. But it is longer than the restart of a
+killed node, so that its clients propose again what the node may already have in its log.
+"""
 
 
 class WorkloadCluster(Cluster):
-    """Three nodes, and clients that run workloads until told to stop."""
+    """Three nodes, and clients that run workloads until `finish()` is called."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(
@@ -37,7 +38,7 @@ class WorkloadCluster(Cluster):
         self._workloads: Sequence[str] = ()
 
     def begin(self, workloads: Sequence[str], clients: int, seed: int, seconds: float) -> None:
-        """Form the cluster, make the tables and rows, and set the clients on."""
+        """Start the cluster, make the tables and rows, and start the clients."""
         self.start_and_migrate()
         for name in self.names:
             self.processes[name] = self._process(name)
@@ -47,21 +48,21 @@ class WorkloadCluster(Cluster):
         self._order = {"clients": clients * len(self.names), "seed": seed, "sites": self._sites}
         self._order["started"] = time.monotonic()
         for name in self.names:
-            self._set_on(name)
+            self._run_clients(name)
 
     def close(self) -> None:
         super().close()
         self.links.close()
 
     def replace_clients(self, name: str) -> None:
-        """Kill a node's clients, and set others on."""
+        """Kill a node's clients, and start new ones."""
         self.dismiss_workers(self.processes[name])
         self._generation += 1
         self.processes[name] = self._process(name)
-        self._set_on(name)
+        self._run_clients(name)
 
     def replace_machine(self, name: str) -> None:
-        """A machine is gone, with its disk and its clients, and another of its name joins."""
+        """Lose a machine with its disk and its clients, and let a new one join under its name."""
         self.kill(name)
         self.processes[name].kill()
         self.lose_disk(name)
@@ -70,16 +71,17 @@ class WorkloadCluster(Cluster):
         self.replace_clients(name)
 
     def kill_clients(self) -> None:
-        """Of all nodes; `replace_clients` sets others on."""
+        """Kill the clients of all nodes. `replace_clients` starts new ones."""
         for client in self.processes.values():
             client.process.kill()
         for client in self.processes.values():
             client.process.wait()
 
     def restore(self, name: str, killed: str, after_s: float) -> int:
-        """Put a backup back while a node is killed; how often the command was run.
+        """Restore a backup and kill a node meanwhile. Return how often the command had to run.
 
-        It undoes what was written since, so no client may write: the clients are others then.
+        A restore undoes the writes since the backup, so the clients are killed before the backup,
+        and new ones start after the restore.
         """
         self.kill_clients()
         self.assert_equal()
@@ -101,12 +103,12 @@ class WorkloadCluster(Cluster):
         return tries
 
     def recover(self) -> str:
-        """All machines fail, and one is left; which it is. It has all that was acknowledged."""
+        """Kill all machines, recover from the one with the newest log, and return its name."""
         self.kill()
         self.kill_clients()
 
         def last(name: str) -> tuple[int, int]:
-            """As an operator sees it when asked whether to go on."""
+            """Return the term and index of a node's last entry, as `raftctl recover` shows them."""
             said = self.manage(name, "raftctl", "recover").stdout
             found = re.search(r"up to entry ([\d,]+) of term ([\d,]+)", said)
             assert found, said
@@ -127,7 +129,7 @@ class WorkloadCluster(Cluster):
         return left
 
     def change_schema(self, name: str) -> int:
-        """Have another process of a node do so; how many changes it was."""
+        """Change the schema from a new worker on a node, and return the number of changes."""
         process = self.worker(name)
         try:
             return int(process.call("change_schema"))
@@ -135,14 +137,14 @@ class WorkloadCluster(Cluster):
             self.dismiss_workers(process)
 
     def finish(self) -> list[Operation]:
-        """Let the clients end what they have begun; what all of them did."""
+        """Let the clients end the operations that they have begun, and return the whole history."""
         self._stop.touch()
         for process in self.processes.values():
             process.result()
         return self.operations()
 
     def operations(self) -> list[Operation]:
-        """What all clients have done so far."""
+        """Return the operations of all clients so far."""
         return read(self._histories)
 
     def _process(self, name: str) -> Worker:
@@ -150,13 +152,16 @@ class WorkloadCluster(Cluster):
         process.call("serve", self._sites[name])
         return process
 
-    def _set_on(self, name: str) -> None:
+    def _run_clients(self, name: str) -> None:
         history = self.folder / name / f"history-{len(self._histories)}.jsonl"
         self._histories.append(history)
         self.processes[name].begin("run", self._orders(name), str(history), str(self._stop))
 
     def _orders(self, name: str) -> list[dict[str, Any]]:
-        """One for each client of a node; numbers of one workload are consecutive over all nodes."""
+        """Return the parameters of each client of a node.
+
+        The clients of one workload are numbered consecutively over all nodes.
+        """
         size = self._order["clients"]
         of_node = self.names.index(name)
         orders = []

@@ -18,11 +18,11 @@ CHUNK = 1 << 16
 
 
 class Links:
-    """A thread that passes everything on, but for what goes over a link that is cut."""
+    """The proxies of all nodes, which run in one thread."""
 
     def __init__(self) -> None:
         self.held: set[frozenset[str]] = set()
-        """Links over which something waited since they were cut."""
+        """The links on which data has been held back since they were cut."""
         self._cut: set[frozenset[str]] = set()
         self._servers: list[asyncio.Server] = []
         self._loop = asyncio.new_event_loop()
@@ -31,7 +31,7 @@ class Links:
         self._thread.start()
 
     def listen(self, node: str, port: int, target: int) -> None:
-        """Stand before a node: what comes to `port` goes to `target`."""
+        """Start a node's proxy, which forwards from `port` to `target`."""
 
         async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with suppress(OSError, asyncio.IncompleteReadError):
@@ -41,7 +41,7 @@ class Links:
         self._servers.append(self._call(asyncio.start_server(accept, "127.0.0.1", port)))
 
     def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
-        """Nothing goes between these any more, in neither direction."""
+        """Hold back all data between these pairs of nodes, in both directions."""
         self.held.clear()
         self._set({frozenset(pair) for pair in pairs})
 
@@ -49,7 +49,7 @@ class Links:
         self._set(set())
 
     def close(self) -> None:
-        """End it all, with all connections."""
+        """End the proxies and all their connections."""
         self._call(self._cancel_all())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -96,7 +96,7 @@ class Links:
     async def _pass_on(
         self, link: frozenset[str], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """One direction, until its end, which ends the other direction, too."""
+        """Forward one direction of a connection. Its end also ends the other direction."""
         try:
             while data := await reader.read(CHUNK):
                 await self._whole(link)

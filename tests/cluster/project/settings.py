@@ -54,4 +54,4 @@ STORAGES = {
 }
 RAFTDJANGO = _node["raftdjango"]
 SCRIPTS = "tests.cluster.scripts"
-"""What workers can be told to do."""
+"""The module with the functions that a test can have a worker run."""

@@ -11,10 +11,10 @@ from tests.harness import Cluster, applied_index
 
 
 class LiveCluster(Cluster):
-    """Each alias is a Raft group of its own; a node serves both."""
+    """Three nodes, each of which serves one Raft group for each of the two aliases."""
 
     def __init__(self, folder: Path) -> None:
-        # Generous: what is tested here is not how soon an answer comes on a busy machine.
+        # The timeout is generous, since these tests are not about speed on a busy machine.
         super().__init__(
             folder, django_settings="tests.django_suite.live.settings", COMMIT_TIMEOUT_S=30
         )
@@ -28,7 +28,7 @@ class LiveCluster(Cluster):
         return environment | {"CLUSTER_NODE": json.dumps(node)}
 
     def replicas(self, alias: str, first: str = "n1") -> list[str]:
-        """The files of one database, that of a chosen node first."""
+        """Return the paths of one database on all nodes, beginning with the node `first`."""
         names = [first, *(name for name in self.names if name != first)]
         return [str(self.folder / name / f"{alias}.sqlite3") for name in names]
 

@@ -4,23 +4,6 @@ from __future__ import annotations
 
 import sys
 import threading
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from raftdjango.node.process import RaftNode
-
-_running: RaftNode | None = None
-
-
-def running() -> RaftNode | None:
-    """This process' node, while it runs."""
-    return _running
-
-
-def set_running(node: RaftNode | None) -> None:
-    """Called by the node itself."""
-    global _running
-    _running = node
 
 
 def waits_for_itself() -> bool:

@@ -1,0 +1,16 @@
+"""The raftnode: the one process on each machine that keeps the log and commits to the database.
+
+Start reading at `process.py`, which runs one `Group` (`group.py`) for each replicated database.
+
+    startup.py       opens a group from disk, after the checks of `startup_checks.py`
+    worker_socket/   requests from this machine's workers
+    proposals/       a write on its way to the leader's log
+    raft/            the loop around the Raft core, the log writer, the applier's thread, reads
+    transport/       connections to other nodes; `peer_inbox.py` dispatches what arrives
+    http/            the HTTP server
+    bootstrap/       how the first nodes form a cluster
+    members/         joining and leaving, and the cluster's level
+    snapshots/       copies of the whole database, sent to and received from other nodes
+    verify/          comparing the members' databases
+    health/          faults, free space, readiness and status
+"""

@@ -35,7 +35,7 @@ def shortage(folders: Iterable[Path], size: int = LOW_BYTES, part: float = LOW_P
     return ""
 
 
-def takes_more(folder: Path) -> bool:
+def is_writable(folder: Path) -> bool:
     """Whether something can be written there: a quota that is used up shows only then."""
     try:
         with TemporaryFile(dir=folder) as trial:
@@ -56,6 +56,6 @@ def is_full(error: BaseException | None, folder: Path) -> bool:
         if code == sqlite3.SQLITE_FULL:
             return True
         if code == sqlite3.SQLITE_IOERR:  # So SQLite calls a quota, too.
-            return not takes_more(folder)
+            return not is_writable(folder)
         error = error.__cause__
     return False

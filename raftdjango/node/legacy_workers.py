@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, KeyLease, VerdictKind, encode_command
 from raftdjango.entries.chosen_keys import with_remedy
-from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 SHARED_FILE = "right-of-way.v1"
 SPARE_KEYS = 1024
-"""Keys that a lease has beyond those that were asked for."""
+"""Keys that a lease has beyond those that were request for."""
 UNDER_LOCK_MS = 1000
 """A worker that keeps the applier waiting asks for keys with this timeout at most, and can do without them."""
 KEYS_MAX, TABLES_MAX = 1024 * 1024, 4096
 
-Given = Callable[["range | Refusal"], None]
+Leased = Callable[["range | NodeRefusal"], None]
 
 _leasing: dict[bytes, float] = {}
 """The deadlines of leases that are on their way.  A worker may wait for one while it keeps the applier waiting."""
@@ -75,46 +75,52 @@ class Leases:
 
     def lease(
         self,
-        asked: LeaseKeys,
+        request: LeaseKeys,
         *,
         timeout_ms: int,
         deadline: float,
-        given: Given,
-        in_turn: bool = False,
+        leased: Leased,
+        holds_lock: bool = False,
     ) -> None:
         """Give keys that follow each other, from a lease made after the worker's last change of the schema."""
-        name, count = asked.table, asked.count
+        name, count = request.table, request.count
         if not name or not 0 < count <= KEYS_MAX:
-            given(Refusal(Reason.BUSY, f"{count} keys of {name!r}: out of bounds"))
+            leased(NodeRefusal(Reason.BUSY, f"{count} keys of {name!r}: out of bounds"))
             return
         lease = self._leases.get(name, _Lease())
-        keys = lease.keys[max(0, asked.above + 1 - lease.keys.start) :]
-        if lease.index > asked.after and len(keys) >= count:
+        keys = lease.keys[max(0, request.above + 1 - lease.keys.start) :]
+        if lease.index > request.after and len(keys) >= count:
             lease.keys = keys[count:]
-            given(keys[:count])
+            leased(keys[:count])
             return
-        if in_turn and timeout_ms <= UNDER_LOCK_MS:
+        if holds_lock and timeout_ms <= UNDER_LOCK_MS:
             # The applier waits for the turn's end.  The worker counts on by itself, and its commit checks that.
-            given(Refusal(Reason.UNAVAILABLE, f"No keys of {name!r} are leased during a turn."))
+            leased(
+                NodeRefusal(Reason.UNAVAILABLE, f"No keys of {name!r} are leased during a turn.")
+            )
             return
-        size = count if asked.exact else count + SPARE_KEYS
+        size = count if request.exact else count + SPARE_KEYS
 
-        def settled(end: Applied | Refusal) -> None:
+        def settled(result: Applied | NodeRefusal) -> None:
             _leasing.pop(command.proposal_id, None)
-            if isinstance(end, Refusal) and end.reason is not Reason.UNCERTAIN:
-                given(end)  # A worker whose node stops, or is busy, asks again.
-            elif isinstance(end, Refusal) or end.verdict is None:
-                given(Refusal(Reason.UNAVAILABLE, f"No keys of {name!r} could be leased in time."))
-            elif end.verdict.kind is VerdictKind.OPERATIONAL_ERROR:
-                given(Refusal(Reason.NOT_POSSIBLE, with_remedy(end.verdict.message)))
-            elif end.verdict.kind is not VerdictKind.APPLIED:
-                why = end.verdict.message or "the cluster took the lease too late"
-                given(Refusal(Reason.UNAVAILABLE, f"No keys of {name!r} could be leased: {why}"))
+            if isinstance(result, NodeRefusal) and result.reason is not Reason.UNCERTAIN:
+                leased(result)  # A worker whose node stops, or is busy, asks again.
+            elif isinstance(result, NodeRefusal) or result.verdict is None:
+                leased(
+                    NodeRefusal(Reason.UNAVAILABLE, f"No keys of {name!r} could be leased in time.")
+                )
+            elif result.verdict.kind is VerdictKind.OPERATIONAL_ERROR:
+                leased(NodeRefusal(Reason.NOT_POSSIBLE, with_remedy(result.verdict.message)))
+            elif result.verdict.kind is not VerdictKind.APPLIED:
+                why = result.verdict.message or "the cluster took the lease too late"
+                leased(
+                    NodeRefusal(Reason.UNAVAILABLE, f"No keys of {name!r} could be leased: {why}")
+                )
             else:
-                new = range(end.verdict.first_key, end.verdict.first_key + size)
+                new = range(result.verdict.first_key, result.verdict.first_key + size)
                 if name in self._leases or len(self._leases) < TABLES_MAX:
-                    self._leases[name] = _Lease(new[count:], end.index)
-                given(new[:count])
+                    self._leases[name] = _Lease(new[count:], result.index)
+                leased(new[:count])
 
         expires_at_ms = self._cluster_time_ms() + 2 * (timeout_ms + 1000)
         command = Command(proposal_ids.next(), expires_at_ms, KeyLease(name, size))

@@ -11,19 +11,19 @@ import asyncio
 import logging
 import sqlite3
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from raftdjango.applier import Locked, open_database
-from raftdjango.client.in_raftnode import set_running
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
-from raftdjango.node.free_space import is_full, takes_more
+from raftdjango.node.free_space import is_full, is_writable
 from raftdjango.node.group import Group
 from raftdjango.node.http.server import HttpServer
-from raftdjango.node.leadership_transfer import spread
-from raftdjango.node.snapshots.receive import Taking
-from raftdjango.node.startup import check_before_writing, open_group
-from raftdjango.node.startup_checks import read_members
+from raftdjango.node.raft.leadership_transfer import balance_leaders
+from raftdjango.node.snapshots.receive import SnapshotReceiver
+from raftdjango.node.startup import open_group
+from raftdjango.node.startup_checks import check_before_writing, read_members
 from raftdjango.node.transport.transport import Transport
 from raftdjango.wire.peer_pb2 import Join
 
@@ -36,9 +36,7 @@ if TYPE_CHECKING:
     from raftdjango.node.startup import OpenedGroup
     from raftdjango.node.transport.port import PeerTransport, Receiver
 
-    TransportOf = Callable[[OpenedGroup, Receiver], PeerTransport]
-
-SPREAD_S = 5.0
+BALANCE_S = 5.0
 """How often this node looks whether it leads more groups than its share."""
 
 logger = logging.getLogger("raftdjango.node")
@@ -48,26 +46,18 @@ class RaftNode:
     """See above.  `groups` by name."""
 
     def __init__(
-        self,
-        settings: Settings,
-        databases: Mapping[str, Path],
-        *,
-        join: Join | None = None,
-        transport: TransportOf | None = None,
-        with_http: bool = True,
+        self, settings: Settings, databases: Mapping[str, Path], *, join: Join | None = None
     ) -> None:
-        """`databases`: file by group name.  `join`: where this machine is no member yet, become one.
-        `transport` and `with_http` are for tests that bring a network of their own."""
+        """x"""
         self.settings = settings
         self.databases = dict(databases)
         self._join = join
         self.groups: dict[str, Group] = {}
         self.failure = ""
         """Why the node had to stop; empty where it did not."""
-        self._transport_of = transport or self._http_transport
         self._lock = DataDirLock(settings.data_dir)
-        self._http: HttpServer | None = HttpServer(cast("ServedNode", self)) if with_http else None
-        self._catching_up: dict[str, asyncio.Task[None]] = {}
+        self._http = self._make_http_server()
+        self._reopening: dict[str, asyncio.Task[None]] = {}
         """By group: it is being opened anew."""
         self._stop = asyncio.Event()
         self._hurry = asyncio.Event()
@@ -81,8 +71,7 @@ class RaftNode:
             for name, database in self.databases.items():
                 opened.append(await self._open(name, database))
                 self._add(opened[-1])
-            if self._http is not None:
-                await self._http.start()
+            await self._http.start()
             for group in self.groups.values():
                 await group.start()
         except BaseException as error:
@@ -90,7 +79,6 @@ class RaftNode:
             if isinstance(error, OSError | sqlite3.Error):
                 raise StartRefused(f"{error}. DATA_DIR is {self.settings.data_dir}.") from error
             raise
-        set_running(self)
         logger.info(
             "raftnode %s started: %s, groups %s, data in %s",
             self.settings.node_id,
@@ -101,8 +89,8 @@ class RaftNode:
 
     async def run(self, *, on_ready: Callable[[], None] = lambda: None) -> None:
         """Serve until told to stop, then stop.  `on_ready`: every group is, for the first time."""
-        self._spread()
-        ready = asyncio.gather(*(group.first_ready for group in self.groups.values()))
+        self._balance()
+        ready = asyncio.gather(*(group.readiness.first_ready for group in self.groups.values()))
         ready.add_done_callback(lambda done: on_ready() if _succeeded(done) else None)
         try:
             await self._stop.wait()
@@ -110,10 +98,10 @@ class RaftNode:
             ready.cancel()
             await self.stop()
 
-    def _spread(self) -> None:
+    def _balance(self) -> None:
         if not self._stop.is_set():
-            spread(self.groups.values())
-            asyncio.get_running_loop().call_later(SPREAD_S, self._spread)
+            balance_leaders([group.leadership for group in self.groups.values()])
+            asyncio.get_running_loop().call_later(BALANCE_S, self._balance)
 
     def request_stop(self) -> None:
         """Stop in good order; asked twice, stop at once."""
@@ -126,14 +114,12 @@ class RaftNode:
         if not self.failure and not self._hurry.is_set():
             logger.info("raftnode %s is stopping", self.settings.node_id)
             await self._unless_hurried(asyncio.gather(*(g.stop() for g in self.groups.values())))
-        if self._catching_up:
+        if self._reopening:
             self._stop.set()
-            await asyncio.wait(self._catching_up.values())
+            await asyncio.wait(self._reopening.values())
         for group in self.groups.values():
-            await group.abandon()
-        if self._http is not None:
-            await self._http.stop()
-        set_running(None)
+            await group.close()
+        await self._http.stop()
         self._lock.release(self.failure)
         logger.info("raftnode %s has stopped", self.settings.node_id)
 
@@ -157,102 +143,110 @@ class RaftNode:
                 raise
             index_min = incomplete.index_min
             join = None if index_min else self._join
-            taking = Taking(
+            snapshot = SnapshotReceiver(
                 self.settings, name, database, index_min=index_min, join=join, members=members
             )
-        if not await self._fetch(taking):
+        if not await self._fetch(snapshot):
             raise StartRefused(
                 "The raftnode was told to stop before it had a copy of the database."
             )
-        await self._install(taking, database)
+        await self._install(snapshot, database)
         return open_group(self.settings, name, database)
 
-    async def _fetch(self, taking: Taking) -> bool:
-        """Bring a copy here; False: told to stop before."""
+    async def _fetch(self, snapshot: SnapshotReceiver) -> bool:
+        """Bring a copy here; False: told to stop old."""
         stopping = asyncio.ensure_future(self._stop.wait())
-        stopping.add_done_callback(lambda _: taking.stop())
+        stopping.add_done_callback(lambda _: snapshot.stop())
         try:
-            return await asyncio.to_thread(taking.fetch)
+            return await asyncio.to_thread(snapshot.fetch)
         finally:
             stopping.cancel()
 
-    async def _install(self, taking: Taking, database: Path, shown: int = 0) -> None:
+    async def _install(
+        self, snapshot: SnapshotReceiver, database: Path, applied_index: int = 0
+    ) -> None:
         """Put a copy in the database's place, once no other program keeps the write lock."""
         while True:
             try:
-                return await asyncio.to_thread(taking.install, shown)
+                return await asyncio.to_thread(snapshot.install, applied_index)
             except Locked as error:
                 why = f"A copy cannot replace {database}: another program keeps its write lock"
                 if self._stop.is_set():
                     raise StartRefused(f"{why}.") from error
                 logger.warning("%s. End that program's transaction.", why)
 
-    def _on_behind(self, name: str, index_min: int | None) -> None:
-        if name not in self._catching_up and not self._stop.is_set():
-            self._catching_up[name] = asyncio.ensure_future(self._catch_up(name, index_min))
+    def _begin_reopening(self, name: str, index_min: int | None) -> None:
+        if name not in self._reopening and not self._stop.is_set():
+            self._reopening[name] = asyncio.ensure_future(self._reopen(name, index_min))
 
-    async def _catch_up(self, name: str, index_min: int | None) -> None:
+    async def _reopen(self, name: str, index_min: int | None) -> None:
         """Open a running group anew, behind entries that the others have no more by a copy.
 
         `index_min` 0: it belongs to no cluster, and joins the one there is if that expects it.  None: it
         needs no copy, since only room was lacking.
         """
-        before = self.groups[name]
-        taking: Taking | None = None
+        old = self.groups[name]
+        snapshot: SnapshotReceiver | None = None
         try:
             if index_min is not None:
                 join = None if index_min else Join(url=self.settings.url, if_expected=True)
-                taking = Taking(
+                snapshot = SnapshotReceiver(
                     self.settings,
                     name,
-                    before.database,
+                    old.opened.database,
                     index_min=index_min,
                     join=join,
-                    members=before.forming.members.values(),
+                    members=old.forming.members.values(),
                 )
-                if not await self._fetch(taking):
+                if not await self._fetch(snapshot):
                     return
-            elif not all([await asyncio.to_thread(takes_more, each) for each in before.folders]):
+            elif not all(
+                [await asyncio.to_thread(is_writable, each) for each in old.faults.folders]
+            ):
                 return
-            await before.abandon()
-            if not await before.wait_for_database(self._stop):
+            await old.close()
+            if not await old.wait_for_database(self._stop):
                 return
-            while not await self._open_anew(before, taking) and not self._stop.is_set():
-                await before.wait_for_room(self._stop)
+            while not await self._replace_group(old, snapshot) and not self._stop.is_set():
+                await old.wait_for_free_space(self._stop)
         except Exception as error:
             self._fail(f"Group {name} could not be opened anew: {error}")
         finally:
-            del self._catching_up[name]
-        if taking is not None and taking.is_too_old:
-            self.groups[name].comparing.resync()
+            del self._reopening[name]
+        if snapshot is not None and snapshot.is_too_old:
+            self.groups[name].verifier.resync()
 
-    async def _open_anew(self, before: Group, taking: Taking | None) -> bool:
+    async def _replace_group(self, old: Group, snapshot: SnapshotReceiver | None) -> bool:
         """Put a new group in the place of one that was given up; False: the disk is full."""
-        name = before.name
+        name, database = old.state.name, old.opened.database
         try:
-            if taking is not None:
-                await self._install(taking, before.database, before.shown_index)
-            self._add(open_group(self.settings, name, before.database))
-            self.groups[name].first_ready = before.first_ready
-            self.groups[name].is_from_copy = taking is not None and not taking.is_too_old
-            await self.groups[name].start()
+            if snapshot is not None:
+                await self._install(snapshot, database, old.opened.applier.state.applied_index)
+            group = self._add(open_group(self.settings, name, database))
+            group.readiness.first_ready = old.readiness.first_ready
+            group.state.is_from_copy = snapshot is not None and not snapshot.is_too_old
+            await group.start()
         except Exception as error:
-            if not any(is_full(error, folder) for folder in before.folders):
+            if not any(is_full(error, folder) for folder in old.faults.folders):
                 raise
-            await self.groups[name].abandon()
-            self.groups[name] = before
+            await self.groups[name].close()
+            self.groups[name] = old
             return False
         return True
 
-    def _add(self, opened: OpenedGroup) -> None:
-        def transport(receiver: Receiver) -> PeerTransport:
-            return self._transport_of(opened, receiver)
-
-        self.groups[opened.name] = Group(
-            opened, transport=transport, on_failure=self._fail, on_behind=self._on_behind
+    def _add(self, opened: OpenedGroup) -> Group:
+        self.groups[opened.name] = group = Group(
+            opened,
+            transport=partial(self._make_transport, opened),
+            fail_node=self._fail,
+            reopen=partial(self._begin_reopening, opened.name),
         )
+        return group
 
-    def _http_transport(self, opened: OpenedGroup, receiver: Receiver) -> PeerTransport:
+    def _make_http_server(self) -> HttpServer:
+        return HttpServer(cast("ServedNode", self))
+
+    def _make_transport(self, opened: OpenedGroup, receiver: Receiver) -> PeerTransport:
         return Transport(
             self.settings,
             opened.name,
@@ -270,11 +264,10 @@ class RaftNode:
 
     async def _undo_start(self, opened: list[OpenedGroup], why: str) -> None:
         for group in self.groups.values():
-            await group.abandon()
+            await group.close()
         for rest in opened[len(self.groups) :]:
             rest.close()
-        if self._http is not None:
-            await self._http.stop()
+        await self._http.stop()
         self._lock.release(why)
 
 

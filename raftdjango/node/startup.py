@@ -18,17 +18,15 @@ from raftcore.errors import InvariantViolation
 from raftcore.storage.errors import StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
-from raftdjango.file_permissions import closed, explained, this_user
-from raftdjango.node.address import check_address
 from raftdjango.node.bootstrap.decisions import Forming
-from raftdjango.node.data_dir import check_socket_path, open_identity
+from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.startup_checks import check_file, check_state, read_members, remember_shown
+from raftdjango.node.startup_checks import check_rights as check_rights
+from raftdjango.node.startup_checks import check_state, read_members, remember_shown
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from pathlib import Path
 
     from raftdjango.conf import Settings
@@ -38,7 +36,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-APPLIER_PATIENCE_S = 1.0
+APPLIER_LOCK_TIMEOUT_S = 1.0
 """After so long without the write lock the applier thread looks up, so that it can be stopped."""
 
 
@@ -66,12 +64,20 @@ class OpenedGroup:
         """The members as the database has them now; called in the thread that applies."""
         return read_members(self.connection)
 
-    def close(self, *, in_order: bool = False, is_applying: bool = False) -> None:
-        """Release files.  `in_order`: nothing is under way, and how far the database is may be noted.
+    def save_cluster_id(self, cluster_id: bytes) -> None:
+        """Write the cluster's id to the identity file, unless it is there already."""
+        if self.identity.cluster_id != cluster_id:
+            self.identity = with_cluster(self.identity, cluster_id)
+            # This happens once in a cluster's life, so the event loop may wait for the disk.
+            write_identity(self.group_dir, self.identity)
+            logger.info("Group %s: cluster %s has formed", self.name, cluster_id.hex())
+
+    def close(self, *, is_clean_stop: bool = False, is_applying: bool = False) -> None:
+        """Release files.  `is_clean_stop`: nothing is under way, and how far the database is may be noted.
 
         `is_applying`: a thread still uses the connection, and closing it would crash the process.
         """
-        if in_order and not is_applying:
+        if is_clean_stop and not is_applying:
             try:
                 remember_shown(self.database, self.group_dir, self.applier.state.applied_index)
             except OSError as error:
@@ -79,30 +85,6 @@ class OpenedGroup:
         self.store.close()
         if not is_applying:
             self.connection.close()
-
-
-def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """All that can be refused by looking only; raises `StartRefused`."""
-    check_address(settings)
-    for name, database in databases.items():
-        check_socket_path(settings.socket_path(name))
-        check_rights(settings.group_dir(name), database)
-        check_file(database)
-
-
-def check_rights(group_dir: Path, database: Path) -> None:
-    """Refuse files of another user, such as a first start by root leaves."""
-    log = group_dir / "log"
-    files = [group_dir.parent / "lock", group_dir, log, log / "lock"]
-    files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
-    for path in files:
-        if place := closed(path, to_make=True):
-            me = this_user()
-            raise StartRefused(
-                f"{explained(place)}. {me} has to own what the raftnode uses: all of "
-                f"{group_dir.parent}, and {database} with its folder. Hand them over with chown, or "
-                "start the raftnode as the user that has them."
-            )
 
 
 def open_group(settings: Settings, name: str, database: Path, *, join: bool = False) -> OpenedGroup:
@@ -131,7 +113,7 @@ def _open_with(
     try:
         connection = open_database(database)
         waiting = partial(applier_waits, group_dir)
-        applier = Applier(connection, waiting=waiting, patience_s=APPLIER_PATIENCE_S)
+        applier = Applier(connection, waiting=waiting, patience_s=APPLIER_LOCK_TIMEOUT_S)
         applier.prepare()
     except (sqlite3.Error, EnvironmentFault) as error:
         raise StartRefused(f"Database file {database} cannot be used: {error}") from error

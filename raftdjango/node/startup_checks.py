@@ -14,13 +14,17 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import not_adopted
 from raftdjango.entries import MemberRole
-from raftdjango.node.data_dir import sync_folder
+from raftdjango.file_permissions import first_inaccessible, this_user, why_inaccessible
+from raftdjango.node.data_dir import check_socket_path, sync_folder
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
+from raftdjango.node.http.address import check_address
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
 
     from raftcore.storage.protocol import LogReader
+    from raftdjango.conf import Settings
     from raftdjango.node.data_dir import Identity
     from raftdjango.system_tables.schema import AppliedState
 
@@ -41,6 +45,30 @@ class MemberRow:
     """What the cluster wants of it."""
 
 
+def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
+    """All that can be refused by looking only; raises `StartRefused`."""
+    check_address(settings)
+    for name, database in databases.items():
+        check_socket_path(settings.socket_path(name))
+        check_rights(settings.group_dir(name), database)
+        check_file(database)
+
+
+def check_rights(group_dir: Path, database: Path) -> None:
+    """Refuse files of another user, such as a first start by root leaves."""
+    log = group_dir / "log"
+    files = [group_dir.parent / "lock", group_dir, log, log / "lock"]
+    files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
+    for path in files:
+        if place := first_inaccessible(path, to_make=True):
+            me = this_user()
+            raise StartRefused(
+                f"{why_inaccessible(place)}. {me} has to own what the raftnode uses: all of "
+                f"{group_dir.parent}, and {database} with its folder. Hand them over with chown, or "
+                "start the raftnode as the user that has them."
+            )
+
+
 def check_file(path: Path) -> None:
     """Refuse a file that holds tables and belongs to no cluster; reads only."""
     if not path.parent.is_dir():
@@ -49,11 +77,11 @@ def check_file(path: Path) -> None:
             "NAME in DATABASES."
         )
     try:
-        told = not_adopted(path)
+        problem = not_adopted(path)
     except sqlite3.Error as error:
         raise StartRefused(f"Database file {path} cannot be read: {error}.") from error
-    if told:
-        raise StartRefused(told)
+    if problem:
+        raise StartRefused(problem)
 
 
 def check_state(

@@ -31,9 +31,16 @@ class GroupView:
         self.holder = ""
         """The process that keeps the local applier from the write lock."""
         self.proposals = Proposals(
-            self, now=lambda: self.time, rng=random.Random(1), held_up=lambda: self.holder
+            self,
+            append=lambda *proposal: self.append(*proposal),
+            forward=self.forward,
+            held_up=lambda: self.holder,
+            rng=random.Random(1),
         )
         self.proposals.open()
+
+    def now(self) -> float:
+        return self.time
 
     def append(self, proposal_id: bytes, command: bytes) -> Placement:
         if self.refusal is not None:

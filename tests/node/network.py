@@ -6,7 +6,12 @@ import asyncio
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
+from raftdjango.node.process import RaftNode
+
 if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.conf import Settings
     from raftdjango.node.startup import OpenedGroup
     from raftdjango.node.transport.port import PeerItem, Receiver
 
@@ -22,14 +27,36 @@ class MemoryNetwork:
         self.sent: dict[str, int] = defaultdict(int)
         """Items by the name of their type."""
 
-    def connect(self, opened: OpenedGroup, receiver: Receiver) -> MemoryTransport:
-        """A transport for one group of one node."""
-        return MemoryTransport(self, opened, receiver)
-
     def hears(self, sender: str, receiver: str) -> bool:
         """Whether what one sends reaches the other."""
         pair = frozenset((sender, receiver))
         return pair not in self.cut and not pair & self.isolated
+
+
+class NoHttpServer:
+    """Stands in for the HTTP server of a node that must not open a port."""
+
+    async def start(self) -> None:
+        pass
+
+    async def stop(self) -> None:
+        pass
+
+
+class MemoryNode(RaftNode):
+    """A raftnode that reaches its peers over a `MemoryNetwork`, and has no HTTP server."""
+
+    def __init__(
+        self, settings: Settings, databases: dict[str, Path], network: MemoryNetwork
+    ) -> None:
+        super().__init__(settings, databases)
+        self._network = network
+
+    def _make_http_server(self):
+        return NoHttpServer()
+
+    def _make_transport(self, opened: OpenedGroup, receiver: Receiver) -> MemoryTransport:
+        return MemoryTransport(self._network, opened, receiver)
 
 
 class MemoryTransport:

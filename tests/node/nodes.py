@@ -30,7 +30,7 @@ from raftdjango.entries import (
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.node.process import RaftNode
 from raftdjango.wire import worker_pb2
-from tests.node.network import MemoryNetwork
+from tests.node.network import MemoryNetwork, MemoryNode
 
 GROUP = "default"
 PATIENCE_S = 30.0
@@ -113,12 +113,7 @@ class Cluster:
         """Start nodes; all if none is named."""
 
         async def start(name: str) -> None:
-            node = RaftNode(
-                self.settings(name),
-                {GROUP: self.database(name)},
-                transport=self.network.connect,
-                with_http=False,
-            )
+            node = MemoryNode(self.settings(name), {GROUP: self.database(name)}, self.network)
             await node.start()
             self.nodes[name] = node
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raftdjango.conf import Settings
-from raftdjango.node.address import check_address
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.http.address import check_address
 from raftdjango.node.http.server import bind
 from raftdjango.node.process import RaftNode
 

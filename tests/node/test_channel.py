@@ -26,7 +26,7 @@ from tests.node.nodes import (
     wait_until,
 )
 
-Refusal = worker_pb2.Refusal
+NodeRefusal = worker_pb2.Refusal
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def test_the_socket_is_for_its_owner_only(cluster):
 )
 def test_another_database_is_refused_and_closed(cluster, changes, words):
     with Raw(cluster) as raw:
-        assert words in refused(raw.hello(**changes), Refusal.WRONG_DATABASE)
+        assert words in refused(raw.hello(**changes), NodeRefusal.WRONG_DATABASE)
         assert raw.is_closed()
 
 
@@ -122,7 +122,7 @@ def test_another_name_of_the_same_file_is_no_mistake(cluster):
 
 def test_another_version_is_told_to_restart(cluster):
     with Raw(cluster) as raw:
-        assert "restart both" in refused(raw.hello(version=2), Refusal.MALFORMED)
+        assert "restart both" in refused(raw.hello(version=2), NodeRefusal.MALFORMED)
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_another_version_is_told_to_restart(cluster):
 def test_what_is_no_request_is_refused_and_closed(cluster, data):
     with Raw(cluster) as raw:
         raw.socket.sendall(data)
-        refused(raw.receive(), Refusal.MALFORMED)
+        refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
     assert cluster.client("n1").refresh(timeout_s=PATIENCE_S)
 
@@ -159,7 +159,7 @@ def test_bytes_that_are_no_command_never_get_into_the_log(cluster, what):
         request.propose.proposal_id = ids.get(what, proposal_id)
         request.propose.command = commands.get(what, data)
         raw.send(request)
-        refused(raw.receive(), Refusal.MALFORMED)
+        refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
     assert cluster.client("n1").refresh(timeout_s=PATIENCE_S)
     assert cluster.status("n1")["ready"]
@@ -216,7 +216,7 @@ def test_commands_that_no_node_could_decode_never_get_into_the_log(cluster, spoi
         request.propose.proposal_id = proposal_id
         request.propose.command = message.SerializeToString()
         raw.send(request)
-        refused(raw.receive(), Refusal.MALFORMED)
+        refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
     assert cluster.client("n1").refresh(timeout_s=PATIENCE_S)
     assert cluster.status("n1")["ready"]
@@ -279,7 +279,7 @@ def test_a_large_frame_broken_off_gives_its_room_back(cluster):
 def test_too_many_connections_are_refused_as_busy(cluster, monkeypatch):
     monkeypatch.setattr(channel_module, "CHANNEL_CONNECTIONS_MAX", 1)
     with Raw(cluster), Raw(cluster) as second:
-        refused(second.receive(), Refusal.BUSY)
+        refused(second.receive(), NodeRefusal.BUSY)
 
 
 def test_a_worker_that_goes_away_leaves_its_proposal_behind(cluster):

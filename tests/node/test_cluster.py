@@ -12,7 +12,7 @@ from raftcore.types import Role
 from raftdjango.client.uncertain import Uncertain
 from raftdjango.entries import LEVEL, VerdictKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
-from raftdjango.node.group import TELL_TICKS
+from raftdjango.node.group import HOUSEKEEPING_TICKS
 from tests.node.nodes import (
     GROUP,
     PATIENCE_S,
@@ -189,7 +189,9 @@ def test_resolving_is_final_once_the_proposal_has_expired(cluster):
     expires_at_ms = decode_command(data).expires_at_ms
     # Cluster time jumps past the expiry, as it does when a node with a faster clock leads.
     cluster.thread.call(
-        lambda: group.core._node.clock.observe(expires_at_ms + 1, group.core._node.now_ms)
+        lambda: group.state.core._node.clock.observe(
+            expires_at_ms + 1, group.state.core._node.now_ms
+        )
     )
     uncertain = Uncertain(GROUP, proposal_id, expires_at_ms)
     assert client.resolve(uncertain, timeout_s=PATIENCE_S) is False
@@ -253,7 +255,7 @@ def test_a_clean_stop_hands_leadership_over_without_an_election_timeout(cluster)
     wait_until(lambda: all(len(w.acknowledged) > 5 for w in writers), "writes")
     group = cluster.nodes[leader].groups[GROUP]
     cluster.stop(leader)
-    assert group.role is not Role.LEADER, "it led until it was gone"
+    assert group.state.role is not Role.LEADER, "it led until it was gone"
     assert cluster.leader() != leader
     assert cluster.status(followers(cluster)[0])["term"] == term + 1, "one election, and it was won"
     acknowledged = sorted(key for writer in writers for key in writer.finish())
@@ -328,14 +330,14 @@ def test_facts_are_told_by_the_leader_alone_and_seldom(cluster):
     leader = cluster.leader()
     sent = cluster.network.sent
     wait_until(
-        lambda: all(node.groups[GROUP].level == LEVEL for node in cluster.nodes.values()),
+        lambda: all(node.groups[GROUP].state.level == LEVEL for node in cluster.nodes.values()),
         "the others to be silent",
     )
     before, ticks = sent["MemberFacts"], cluster.nodes[leader].groups[GROUP]._ticks
     wait_until(lambda: sent["MemberFacts"] >= before + 4, "facts")
     told = sent["MemberFacts"] - before
     passed = cluster.nodes[leader].groups[GROUP]._ticks - ticks
-    assert told <= 2 * (passed // TELL_TICKS + 1), "once in so many sweeps, to two others"
+    assert told <= 2 * (passed // HOUSEKEEPING_TICKS + 1), "once in so many sweeps, to two others"
 
 
 def test_every_incarnation_is_bound_in_the_log(cluster):

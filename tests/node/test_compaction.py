@@ -12,8 +12,9 @@ import pytest
 from raftcore.status import MemberStatus
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.entries import VerdictKind
-from raftdjango.node import group, levels
+from raftdjango.node import group
 from raftdjango.node import startup as opening
+from raftdjango.node.members import levels
 from raftdjango.node.raft import compaction
 from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
 
@@ -27,7 +28,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(opening, "WriteAheadLog", log)
     monkeypatch.setattr(compaction, "LOG_GOES_BYTES", 2 * SEGMENT_BYTES)
     monkeypatch.setattr(compaction, "LOG_HELD_UP_BYTES", 4 * SEGMENT_BYTES)
-    monkeypatch.setattr(group, "TELL_TICKS", 2)
+    monkeypatch.setattr(group, "HOUSEKEEPING_TICKS", 2)
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ import pytest
 
 from raftcore.types import Role
 from raftdjango.conf import Settings
-from raftdjango.node.verify import compare as comparing
-from raftdjango.node.verify.compare import Comparing, odd_tables
-from raftdjango.node.verify.divergence_marker import COPIES_MAX, DAY_MS, database_replaced
+from raftdjango.node.verify import compare
+from raftdjango.node.verify.compare import Verifier, odd_tables
+from raftdjango.node.verify.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
 from raftdjango.wire.peer_pb2 import CopyPart
 
 SAME, OTHER = {"a": "1", "b": "2"}, {"a": "1", "b": "3"}
@@ -50,9 +50,6 @@ class Compared:
             name="default",
             level=4,
             role=Role.LEADER,
-            forming=SimpleNamespace(
-                members={"n1": 0, "n2": 0}, addresses=lambda name: (), is_left_out=False
-            ),
             applier_fault="",
             cluster_time_ms=lambda: self.now_ms,
             left=[],
@@ -60,24 +57,31 @@ class Compared:
             proposed=[],
             opened=[],
         )
+        self.forming = SimpleNamespace(
+            members={"n1": 0, "n2": 0}, addresses=lambda name: (), is_left_out=False
+        )
         self.now_ms = 1000
-        self.group.leave_service = self.group.left.append
-        self.group.take_copy = lambda: self.group.copied.append(self.now_ms)
-        self.group.open_anew = lambda: self.group.opened.append(self.now_ms)
-        self.group.proposals = SimpleNamespace(submit_own=self.group.proposed.append)
         self.again()
 
-    def again(self) -> Comparing:
+    def again(self) -> Verifier:
         self.applier = SimpleNamespace(state=SimpleNamespace(applied_index=4, time_ms=self.now_ms))
         opened: Any = SimpleNamespace(
             applier=self.applier,
             database=self.folder / "db",
             group_dir=self.folder,
             settings=self.settings,
+            forming=self.forming,
         )
-        self.comparing = Comparing(self.group, opened)  # type: ignore[arg-type]
-        self.comparing.start()
-        return self.comparing
+        self.verifier = Verifier(
+            self.group,
+            opened,
+            SimpleNamespace(submit_own=self.group.proposed.append),
+            leave_service=self.group.left.append,
+            fetch_snapshot=lambda: self.group.copied.append(self.now_ms),
+            reopen=lambda: self.group.opened.append(self.now_ms),
+        )
+        self.verifier.start()
+        return self.verifier
 
     def call_later(self, delay_s: float, call: Any) -> Any:
         self.later.append(call)
@@ -85,7 +89,7 @@ class Compared:
 
     def refusal(self) -> str:
         """Why another node gets no copy of this one's database."""
-        refused = self.comparing.answer(CopyPart(index_min=1))
+        refused = self.verifier.answer(CopyPart(index_min=1))
         return refused.refusal if refused else ""
 
 
@@ -96,7 +100,7 @@ def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., Compa
             call_soon_threadsafe=lambda call, *arguments: call(*arguments),
             call_later=lambda delay_s, call: compared.call_later(delay_s, call),
         )
-        monkeypatch.setattr(comparing.asyncio, "get_running_loop", lambda: loop)
+        monkeypatch.setattr(compare.asyncio, "get_running_loop", lambda: loop)
         compared = Compared(tmp_path, **settings)
         return compared
 
@@ -107,7 +111,7 @@ def test_texts_that_are_no_utf8_are_compared() -> None:
     def digests(text: str) -> Any:
         with closing(sqlite3.connect(":memory:")) as connection:
             connection.execute(f"CREATE TABLE t AS SELECT CAST(x'{text}' AS TEXT) AS v")
-            return comparing.digests_of(connection, lambda: None)
+            return compare.digests_of(connection, lambda: None)
 
     assert digests("ff") == digests("ff") != digests("fe")
 
@@ -115,8 +119,8 @@ def test_texts_that_are_no_utf8_are_compared() -> None:
 def test_a_comparison_that_failed_is_not_waited_for(node: Any) -> None:
     n, closed = node(), sqlite3.connect(":memory:")
     closed.close()
-    n.comparing._run(4, closed)
-    assert "comparison failed" in n.comparing.answer(CopyPart(compared=4)).refusal
+    n.verifier._run(4, closed)
+    assert "comparison failed" in n.verifier.answer(CopyPart(compared=4)).refusal
 
 
 def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
@@ -129,18 +133,18 @@ def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
     n.later.pop()()
     assert len(n.group.proposed) == 2
     # That one was of a time before.
-    n.comparing._on_compared(4, [])
+    n.verifier._on_compared(4, [])
     assert n.refusal()
     n.later.pop()()
     assert len(n.group.proposed) == 3
-    n.comparing._on_compared(5, [])
+    n.verifier._on_compared(5, [])
     n.later.pop()()
     assert len(n.group.proposed) == 3
     assert not n.refusal()
     assert not n.group.left
-    n.comparing._on_compared(6, ["shop_item"])
+    n.verifier._on_compared(6, ["shop_item"])
     assert "differs from the other nodes' in shop_item; have it take" in n.refusal()
-    assert n.group.left == [n.comparing.differs]
+    assert n.group.left == [n.verifier.differs]
     assert not n.group.copied
 
 
@@ -158,8 +162,8 @@ def test_a_write_by_hand_is_not_forgotten_before_all_releases_can_compare(node: 
 def test_an_only_node_is_right(node: Any) -> None:
     n = node()
     n.applier.on_foreign_write()
-    del n.group.forming.members["n2"]
-    assert n.comparing._compare(5, SAME) == []
+    del n.forming.members["n2"]
+    assert n.verifier._compare(5, SAME) == []
 
 
 def test_a_restart_forgets_nothing(node: Any) -> None:
@@ -168,25 +172,25 @@ def test_a_restart_forgets_nothing(node: Any) -> None:
     n.again()
     assert len(n.group.proposed) == 2
     assert "being compared" in n.refusal()
-    n.comparing._on_compared(6, ["shop_item"])
+    n.verifier._on_compared(6, ["shop_item"])
     n.again()
     assert len(n.group.left) == 2
     assert "in shop_item" in n.refusal()
     # The node that gave the copy may have been wrong as well.
-    database_replaced(n.folder)
+    mark_replaced(n.folder)
     n.again()
     assert len(n.group.left) == 2
     assert len(n.group.proposed) == 3
-    n.comparing._on_compared(7, [])
+    n.verifier._on_compared(7, [])
     n.again()
     assert not n.refusal()
 
 
 def test_a_node_out_of_service_that_a_restore_has_made_equal_is_back(node: Any) -> None:
     n = node()
-    n.comparing._on_compared(6, ["shop_item"])
+    n.verifier._on_compared(6, ["shop_item"])
     assert not n.group.opened
-    n.comparing._on_compared(7, [])
+    n.verifier._on_compared(7, [])
     assert n.group.opened
     n.again()
     assert not n.refusal()
@@ -195,16 +199,16 @@ def test_a_node_out_of_service_that_a_restore_has_made_equal_is_back(node: Any) 
 def test_copies_are_taken_by_itself_until_they_do_not_help(node: Any) -> None:
     n = node(auto_resync=True)
     for copies in range(1, COPIES_MAX + 1):
-        n.comparing._on_compared(6, ["shop_item"])
+        n.verifier._on_compared(6, ["shop_item"])
         # That one took its digests before.
-        n.comparing._on_compared(7, ["shop_item"])
+        n.verifier._on_compared(7, ["shop_item"])
         assert len(n.group.copied) == copies
         assert "takes another's copy" in n.refusal()
         n.again()  # Before the copy was here: it takes one anew, which does not count.
         assert n.group.copied.pop()
-        database_replaced(n.folder)
+        mark_replaced(n.folder)
         n.again()
-    n.comparing._on_compared(8, ["shop_item"])
+    n.verifier._on_compared(8, ["shop_item"])
     assert len(n.group.copied) == COPIES_MAX
     assert f"again after {COPIES_MAX} copies" in n.refusal()
     assert "raftctl resync" in n.group.left[-1]
@@ -222,7 +226,7 @@ def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
         n.group.proposed.clear()
         for _ in range(after_ms // 1000):
             n.now_ms += 1000
-            n.comparing.tick(n.now_ms)
+            n.verifier.tick(n.now_ms)
         return len(n.group.proposed)
 
     assert due(5 * hour_ms) == 5
@@ -234,10 +238,10 @@ def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
     n.again()
     n.now_ms += hour_ms
     assert due(1000) == 1
-    n.group.forming.members = {"n1": 0}
+    n.forming.members = {"n1": 0}
     assert due(hour_ms) == 0
     n.settings = replace(n.settings, verify_hours=0)
-    n.group.forming.members = {"n1": 0, "n2": 0}
+    n.forming.members = {"n1": 0, "n2": 0}
     n.again()
     assert due(100 * hour_ms) == 0
 
@@ -246,10 +250,10 @@ def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
     n = node()
 
     def told(index: int) -> Any:
-        return n.comparing.answer(CopyPart(compared=index))
+        return n.verifier.answer(CopyPart(compared=index))
 
     assert told(5) == CopyPart()
-    n.comparing._known[4] = SAME
+    n.verifier._digests[4] = SAME
     assert told(4).data
     n.applier.state.applied_index = 6
     assert "no comparison at entry 5" in told(5).refusal
@@ -257,8 +261,8 @@ def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
 
 def test_a_node_that_will_not_reach_the_entry_says_so(node: Callable[..., Compared]) -> None:
     one, asked = node(), CopyPart(compared=9)
-    assert one.comparing.answer(asked) == CopyPart(), "it is only behind: ask again"
+    assert one.verifier.answer(asked) == CopyPart(), "it is only behind: ask again"
     one.group.applier_fault = "the file is damaged"
-    assert "stopped applying: the file is damaged" in one.comparing.answer(asked).refusal
-    one.group.forming.is_left_out = True
-    assert "waits to be let in" in one.comparing.answer(asked).refusal
+    assert "stopped applying: the file is damaged" in one.verifier.answer(asked).refusal
+    one.forming.is_left_out = True
+    assert "waits to be let in" in one.verifier.answer(asked).refusal

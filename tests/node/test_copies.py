@@ -133,7 +133,7 @@ def test_a_member_that_lacks_what_is_gone_takes_a_copy_while_it_runs(
     assert_equal(cluster, notes)
 
 
-@pytest.mark.parametrize(("of", "step"), [(taking, "align"), (taking.Taking, "install")])
+@pytest.mark.parametrize(("of", "step"), [(taking, "align"), (taking.SnapshotReceiver, "install")])
 def test_ended_in_the_middle_it_begins_anew(
     cluster: ServedCluster, notes: Notes, monkeypatch: pytest.MonkeyPatch, of: Any, step: str
 ) -> None:
@@ -184,15 +184,15 @@ def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(
 ) -> None:
     cluster.crash("n3")
     cluster.lose_database("n3")
-    part, damaged = giving.Copies.part, cluster.nodes["n1"].groups[GROUP].copies
+    part, damaged = giving.SnapshotSender.part, cluster.nodes["n1"].groups[GROUP].snapshots
 
-    def flipped(self: giving.Copies, asked: CopyPart) -> CopyPart:
+    def flipped(self: giving.SnapshotSender, asked: CopyPart) -> CopyPart:
         given = part(self, asked)
         if self is damaged and given.data:
             given.data = bytes([given.data[0] ^ 1]) + given.data[1:]
         return given
 
-    monkeypatch.setattr(giving.Copies, "part", flipped)
+    monkeypatch.setattr(giving.SnapshotSender, "part", flipped)
     cluster.start("n3")
     cluster.leader()
     assert (

@@ -15,8 +15,9 @@ from raftdjango.applier import EnvironmentFault
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node import status as status_module
+from raftdjango.node.health import sqlite_lock_holder
 from raftdjango.node.process import RaftNode
+from tests.node.network import MemoryNode
 from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
 
 
@@ -56,7 +57,7 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
 
 
 def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(cluster, monkeypatch):
-    monkeypatch.setattr(status_module, "LOCK_WAIT_S", 0.1)
+    monkeypatch.setattr(sqlite_lock_holder, "LOCK_WAIT_S", 0.1)
     client = cluster.client("n1")
     version = make_table(client)
     with closing(sqlite3.connect(cluster.database("n1"), isolation_level=None)) as holder:
@@ -87,7 +88,7 @@ def test_a_stop_waits_for_what_is_under_way(cluster):
         wait_until(lambda: len(group.proposals), "the proposal")
         stopping = threading.Thread(target=cluster.stop, args=("n1",))
         stopping.start()
-        wait_until(lambda: group.stopping, "the stop")
+        wait_until(lambda: group.state.stopping, "the stop")
         holder.execute("ROLLBACK")
     asking.join(PATIENCE_S)
     stopping.join(PATIENCE_S)
@@ -100,12 +101,7 @@ def test_two_groups_live_in_one_process(monkeypatch):
         databases = {GROUP: cluster.database("n1"), "other": cluster.folder / "other.db"}
 
         async def start() -> RaftNode:
-            node = RaftNode(
-                cluster.settings("n1"),
-                databases,
-                transport=cluster.network.connect,
-                with_http=False,
-            )
+            node = MemoryNode(cluster.settings("n1"), databases, cluster.network)
             await node.start()
             return node
 
@@ -136,9 +132,7 @@ def test_a_start_that_fails_leaves_nothing_behind(cluster):
 
     async def start() -> None:
         databases = {GROUP: cluster.database("n1"), "other": bad}
-        node = RaftNode(
-            cluster.settings("n1"), databases, transport=cluster.network.connect, with_http=False
-        )
+        node = MemoryNode(cluster.settings("n1"), databases, cluster.network)
         with pytest.raises(Exception, match="theirs"):
             await node.start()
 

@@ -49,7 +49,7 @@ class OneDisk:
         self.free = 0
         self.refuses_log = what == "log"
         if what == "database":
-            connection = self.cluster.nodes[self.name].groups[GROUP]._opened.connection
+            connection = self.cluster.nodes[self.name].groups[GROUP].opened.connection
             self.cluster.thread.call(connection.execute, "PRAGMA max_page_count = 1")
 
     def make_room(self) -> None:
@@ -152,8 +152,8 @@ def test_a_disk_that_is_full_again_at_once(
 def test_little_room_is_told_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(group, "TELL_TICKS", 2)
-    monkeypatch.setattr(group, "ROOM_TICKS", 2)
+    monkeypatch.setattr(group, "HOUSEKEEPING_TICKS", 2)
+    monkeypatch.setattr(group, "FREE_SPACE_TICKS", 2)
     disk = OneDisk(cluster, "n2", monkeypatch)
     disk.free = 999 * MIB
     says = f"the disk is nearly full: 999 MiB are free in {cluster.folder / 'n2'}"

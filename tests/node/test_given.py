@@ -31,56 +31,56 @@ def files(tmp_path: Path) -> Iterator[GivenFiles]:
 
 
 def test_it_comes_in_pieces_and_is_found_when_it_is_whole(files: GivenFiles) -> None:
-    assert files.take(part(0, DATA[:4000])).offset == 4000
+    assert files.receive(part(0, DATA[:4000])).offset == 4000
     assert files.find(DIGEST) is None
     # The answer was lost, and the piece comes again.
-    assert files.take(part(0, DATA[:4000])).offset == 4000
-    assert files.take(part(4000, DATA[4000:])).offset == len(DATA)
+    assert files.receive(part(0, DATA[:4000])).offset == 4000
+    assert files.receive(part(4000, DATA[4000:])).offset == len(DATA)
     found = files.find(DIGEST)
     assert found is not None
     assert found.read_bytes() == DATA
-    assert files.take(part(0, DATA[:4000])).offset == len(DATA)
+    assert files.receive(part(0, DATA[:4000])).offset == len(DATA)
 
 
 def test_a_node_that_was_restarted_gets_it_from_the_beginning(
     files: GivenFiles, tmp_path: Path
 ) -> None:
-    files.take(part(0, DATA[:4000]))
+    files.receive(part(0, DATA[:4000]))
     files.close()
     again = GivenFiles(tmp_path / "given", tmp_path / "db")
-    assert again.take(part(4000, DATA[4000:])).offset == 0
-    assert again.take(part(0, DATA)).offset == len(DATA)
+    assert again.receive(part(4000, DATA[4000:])).offset == 0
+    assert again.receive(part(0, DATA)).offset == len(DATA)
 
 
 def test_a_damaged_one_is_not_kept(files: GivenFiles, tmp_path: Path) -> None:
-    assert "damaged" in files.take(part(0, DATA[::-1])).refusal
+    assert "damaged" in files.receive(part(0, DATA[::-1])).refusal
     assert not list((tmp_path / "given").iterdir())
-    assert files.take(part(0, DATA)).offset == len(DATA)
+    assert files.receive(part(0, DATA)).offset == len(DATA)
 
 
 def test_one_at_a_time(files: GivenFiles, monkeypatch: pytest.MonkeyPatch) -> None:
-    files.take(part(0, DATA[:10]))
+    files.receive(part(0, DATA[:10]))
     other = part(0, DATA, digest=bytes(32), sender=b"n2")
-    assert "another file" in files.take(other).refusal
+    assert "another file" in files.receive(other).refusal
     # That refusal ended neither.
-    assert files.take(part(10, DATA[10:20])).offset == 20
+    assert files.receive(part(10, DATA[10:20])).offset == 20
     monkeypatch.setattr(given, "COPY_IDLE_S", 0)
     files.sweep(0)
-    assert "another file" not in files.take(other).refusal
+    assert "another file" not in files.receive(other).refusal
 
 
 def test_a_command_that_was_ended_can_be_run_again_at_once(files: GivenFiles) -> None:
-    files.take(part(0, DATA[:10], digest=bytes(32)))
-    assert files.take(part(0, DATA)).offset == len(DATA)
+    files.receive(part(0, DATA[:10], digest=bytes(32)))
+    assert files.receive(part(0, DATA)).offset == len(DATA)
 
 
 def test_no_room_is_told(files: GivenFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(given, "shortage", lambda *asked: "9 MiB are free")
-    assert files.take(part(0, DATA)).refusal == "9 MiB are free"
+    assert files.receive(part(0, DATA)).refusal == "9 MiB are free"
 
 
 def test_it_stays_as_long_as_an_entry_may_name_it(files: GivenFiles) -> None:
-    files.take(part(0, DATA))
+    files.receive(part(0, DATA))
     files.sweep(UNTIL_MS)
     assert files.find(DIGEST)
     files.sweep(UNTIL_MS + 1)

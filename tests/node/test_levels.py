@@ -3,40 +3,46 @@
 from __future__ import annotations
 
 from raftdjango.entries import LEVEL, RaiseLevel
-from raftdjango.node.levels import LATELY_S, Levels
+from raftdjango.node.members.levels import REPORT_VALID_S, Levels
 
 
-class Log:
-    """Takes proposals."""
+class Leader:
+    """Stands for the state and the proposals of a leader with the peers n2 and n3."""
 
     def __init__(self) -> None:
-        self.raised: list[int] = []
+        self.level, self.time = 1, 10.0
+        self.levels = Levels(self, self)
+        self._proposed: list[int] = []
+
+    def now(self) -> float:
+        return self.time
 
     def submit_own(self, body: RaiseLevel) -> None:
-        self.raised.append(body.level)
+        self._proposed.append(body.level)
+
+    def lead(self) -> list[int]:
+        """Return the levels that the leader proposes now."""
+        self._proposed = []
+        self.levels.lead(["n2", "n3"])
+        return self._proposed
 
 
-def lead(levels: Levels, now: float) -> list[int]:
-    log = Log()
-    levels.lead(["n2", "n3"], log, now)  # type: ignore[arg-type]
-    return log.raised
+def test_only_when_all_support_it() -> None:
+    leader = Leader()
+    assert leader.lead() == []
+    leader.levels.on_report("n2", LEVEL)
+    assert leader.lead() == [], "n3 has reported nothing"
+    leader.levels.on_report("n3", 0)
+    assert leader.lead() == [], "n3 is of level 1"
+    leader.levels.on_report("n3", LEVEL + 5)
+    assert leader.lead() == [LEVEL], "no more than this node supports itself"
+    leader.level = LEVEL
+    assert leader.lead() == []
 
 
-def test_only_when_all_know_it() -> None:
-    levels = Levels(1)
-    assert lead(levels, 10) == []
-    levels.hear("n2", LEVEL, 10)
-    assert lead(levels, 10) == [], "n3 has said nothing"
-    levels.hear("n3", 0, 10)
-    assert lead(levels, 10) == [], "n3 is of level 1"
-    levels.hear("n3", LEVEL + 5, 10)
-    assert lead(levels, 10) == [LEVEL], "no more than this node knows itself"
-    levels.level = LEVEL
-    assert lead(levels, 10) == []
-
-
-def test_what_was_said_long_ago_does_not_count() -> None:
-    levels = Levels(1)
-    levels.hear("n2", LEVEL, 10)
-    levels.hear("n3", LEVEL, 10 + LATELY_S)
-    assert lead(levels, 10 + LATELY_S) == []
+def test_an_old_report_does_not_count() -> None:
+    leader = Leader()
+    leader.levels.on_report("n2", LEVEL)
+    leader.time += REPORT_VALID_S
+    leader.levels.on_report("n3", LEVEL)
+    assert leader.lead() == []

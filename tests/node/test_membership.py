@@ -30,7 +30,7 @@ from raftdjango.node.group import Group
 from raftdjango.node.legacy_workers import SHARED_FILE
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.snapshots import receive as taking
-from raftdjango.node.snapshots.receive import Taking
+from raftdjango.node.snapshots.receive import SnapshotReceiver
 from raftdjango.node.snapshots.uploaded import keep
 from raftdjango.node.versions import versions
 from raftdjango.wire.peer_pb2 import CopyPart, Join
@@ -92,7 +92,7 @@ def test_from_one_machine_to_three_and_back(tmp_path: Path) -> None:
         await machines.start("n1")
         await until(lambda: status(machines, "n1")["ready"])
         for leaving in ("n3", "n2"):
-            member = machines.nodes[leaving].groups[GROUP].node_id
+            member = machines.nodes[leaving].groups[GROUP].state.node_id
             await change(machines, "n1", ChangeMember(member, role=MemberRole.LEAVING))
             await until(lambda: leaving not in voters(machines, "n1"))  # noqa: B023
             await until(lambda: "was removed" in machines.nodes[leaving].failure)  # noqa: B023
@@ -110,7 +110,7 @@ def test_a_machine_that_lost_its_disk_comes_back_under_its_name(tmp_path: Path) 
         await until(lambda: status(machines, "n2")["ready"])
         await until(lambda: voters(machines, "n1") == {"n1", "n2", "n3"})
         await until(lambda: len(members_of(machines, "n1")) == 3)
-        member = machines.nodes["n2"].groups[GROUP].node_id
+        member = machines.nodes["n2"].groups[GROUP].state.node_id
         assert member.startswith("n2@")
         assert members_of(machines, "n1")[1][0] == member
         # It is a member like any other, also after a restart without the flag.
@@ -119,7 +119,7 @@ def test_a_machine_that_lost_its_disk_comes_back_under_its_name(tmp_path: Path) 
         await until(lambda: status(machines, "n2")["ready"])
         # Its users know it by that name alone.
         group = machines.nodes["n2"].groups[GROUP]
-        group.leave_service("its database differs")
+        group.faults.leave_service("its database differs")
         refused: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         group.proposals.submit_own(HandOver(to="n1"), refused.set_result)
         assert "on node n2 its database differs" in (await refused).message
@@ -142,7 +142,7 @@ def test_a_member_that_missed_a_join_votes_for_the_new_machine(
         await until(lambda: "n4" in voters(machines, "n1"))
 
         async def remove(name: str) -> None:
-            member = machines.nodes[name].groups[GROUP].node_id
+            member = machines.nodes[name].groups[GROUP].state.node_id
             await change(machines, "n1", ChangeMember(member, role=MemberRole.LEAVING))
             await until(lambda: len(members_of(machines, "n1")) == 3)
             await machines.wipe(name)
@@ -167,15 +167,15 @@ def test_the_first_machine_takes_a_copy_from_members_that_its_settings_lack(tmp_
         await until(lambda: voters(machines, "n1") == {"n1", "n2"})
         groups = machines.nodes["n1"].groups
         before = groups[GROUP]
-        before.take_copy()
+        before.fetch_snapshot()
         await until(lambda: groups[GROUP] is not before and status(machines, "n1")["ready"])
 
     on_machines(tmp_path, scenario)
 
 
 def held_fetch():
-    """A `Taking.fetch` that says when its copy is here, and then waits to be told to go on."""
-    fetch, is_here, go_on = Taking.fetch, threading.Event(), threading.Event()
+    """A `SnapshotReceiver.fetch` that says when its copy is here, and then waits to be told to go on."""
+    fetch, is_here, go_on = SnapshotReceiver.fetch, threading.Event(), threading.Event()
 
     def slow_fetch(self):
         fetched = fetch(self)
@@ -189,7 +189,7 @@ def held_fetch():
 @pytest.mark.parametrize("unapplied", [0, 1])
 def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, unapplied):
     """The node goes on applying entries while the copy comes.  Those behind may never be committed."""
-    install, installed = Taking.install, []
+    install, installed = SnapshotReceiver.install, []
     slow_fetch, is_here, go_on = held_fetch()
     database = tmp_path / "n2" / "db.sqlite3"
 
@@ -200,10 +200,10 @@ def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, u
 
     async def scenario(machines):
         await formed(machines, "n1", "n2")
-        monkeypatch.setattr(Taking, "fetch", slow_fetch)
-        monkeypatch.setattr(Taking, "install", noted_install)
+        monkeypatch.setattr(SnapshotReceiver, "fetch", slow_fetch)
+        monkeypatch.setattr(SnapshotReceiver, "install", noted_install)
         before = machines.nodes["n2"].groups[GROUP]
-        before.take_copy()
+        before.fetch_snapshot()
         await until(is_here.is_set)
         for _ in range(3):
             await change(machines, "n2", Barrier())
@@ -218,7 +218,7 @@ def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, u
 
 def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path, monkeypatch):
     """The restore's file is gone once the node has applied it, so the copy cannot catch up."""
-    install, steps = Taking.install, []
+    install, steps = SnapshotReceiver.install, []
     slow_fetch, is_here, go_on = held_fetch()
     database, digest = tmp_path / "n2" / "db.sqlite3", b"d" * 32
 
@@ -228,13 +228,13 @@ def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path, monke
 
     async def scenario(machines):
         await formed(machines, "n1", "n2")
-        monkeypatch.setattr(Taking, "fetch", slow_fetch)
-        monkeypatch.setattr(Taking, "install", noted_install)
+        monkeypatch.setattr(SnapshotReceiver, "fetch", slow_fetch)
+        monkeypatch.setattr(SnapshotReceiver, "install", noted_install)
         with closing(sqlite3.connect(database, isolation_level=None)) as shell:
-            machines.nodes["n2"].groups[GROUP].comparing.resync()
+            machines.nodes["n2"].groups[GROUP].verifier.resync()
             await until(is_here.is_set)
             for name in ("n1", "n2"):
-                folder = machines.nodes[name].groups[GROUP].copies.given._folder
+                folder = machines.nodes[name].groups[GROUP].uploads._folder
                 folder.mkdir()
                 with closing(sqlite3.connect(folder / "new")) as new:
                     new.execute("CREATE TABLE restored (id INTEGER PRIMARY KEY)")
@@ -252,7 +252,7 @@ def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path, monke
 @pytest.mark.parametrize("resync", [False, True])
 def test_the_database_stays_open_for_an_entry_that_takes_long(tmp_path, monkeypatch, resync):
     """To close a connection that another thread uses crashes the process."""
-    apply_batch, fetch = Applier.apply_batch, Taking.fetch
+    apply_batch, fetch = Applier.apply_batch, SnapshotReceiver.fetch
     fetched, begun, go_on, applied = threading.Event(), threading.Event(), threading.Event(), []
 
     def slow_fetch(self):
@@ -269,12 +269,12 @@ def test_the_database_stays_open_for_an_entry_that_takes_long(tmp_path, monkeypa
     async def scenario(machines):
         await formed(machines, "n1", "n2")
         monkeypatch.setattr("raftdjango.node.group.JOIN_S", 0.1)
-        monkeypatch.setattr(Taking, "fetch", slow_fetch)
+        monkeypatch.setattr(SnapshotReceiver, "fetch", slow_fetch)
         before = machines.nodes["n2"].groups[GROUP]
         if resync:
-            before.comparing.resync()
+            before.verifier.resync()
             await until(fetched.is_set)
-        applier = before._opened.applier
+        applier = before.opened.applier
         applier.apply_at_once, applier.apply_batch = lambda _: None, partial(slowly, applier)
         await change(machines, "n1", Barrier())
         await until(begun.is_set)
@@ -297,11 +297,11 @@ def test_a_copy_asks_for_the_write_lock(tmp_path, monkeypatch, caplog, gives_way
         await formed(machines, "n1", "n2")
         before = machines.nodes["n2"].groups[GROUP]
         # Workers of earlier releases give way when they read in this file that they should.
-        shared = before._opened.group_dir / SHARED_FILE
+        shared = before.opened.group_dir / SHARED_FILE
         shared.write_bytes(bytes(8))
-        with closing(sqlite3.connect(before.database, isolation_level=None)) as shell:
+        with closing(sqlite3.connect(before.opened.database, isolation_level=None)) as shell:
             shell.execute("BEGIN IMMEDIATE")
-            before.comparing.resync()
+            before.verifier.resync()
             await until(lambda: "keeps its write lock" in caplog.text)
             await until(lambda: any(shared.read_bytes()))
             if not gives_way:
@@ -321,7 +321,7 @@ def test_a_join_that_was_interrupted_goes_on(
         await formed(machines, "n1", "n2")
         full = sqlite3.OperationalError("database or disk is full")
         with monkeypatch.context() as patch, pytest.raises(StartRefused, match="disk is full"):
-            patch.setattr(Taking, "install", mock.Mock(side_effect=full))
+            patch.setattr(SnapshotReceiver, "install", mock.Mock(side_effect=full))
             await join(machines, "n3")
         await machines.start("n3")
         await until(lambda: voters(machines, "n1") == {"n1", "n2", "n3"})
@@ -348,7 +348,7 @@ def test_a_disk_that_is_full_while_a_member_takes_a_copy(
         before = machines.nodes["n2"].groups[GROUP]
         once = mock.Mock(side_effect=chain([full], repeat(mock.DEFAULT)), wraps=method)
         monkeypatch.setattr(module, name, once)
-        before.take_copy()
+        before.fetch_snapshot()
         await until(lambda: "disk is full" in caplog.text)
         await until(lambda: machines.nodes["n2"].groups[GROUP] is not before)
         await until(lambda: status(machines, "n2")["ready"])
@@ -416,8 +416,8 @@ def test_the_end_of_a_former_member_is_not_its_successor_s(tmp_path: Path) -> No
         await machines.start("n3")
         await until(lambda: "raftctl replace n3" in status(machines, "n3")["not_ready_reason"])
         group = machines.nodes["n3"].groups[GROUP]
-        group.core.receive(Removed(group.term, "n1"), monotonic_ms())
-        assert group.core.removed
+        group.state.core.receive(Removed(group.state.term, "n1"), monotonic_ms())
+        assert group.state.core.removed
         await asyncio.sleep(1.5)
         assert not machines.nodes["n3"].failure
         await change(machines, "n1", ChangeMember("n3@", "http://n3", role=MemberRole.EXPECTED))
@@ -496,7 +496,7 @@ def test_an_observer_has_the_data_and_no_vote(tmp_path: Path) -> None:
         await until(lambda: status(machines, "n3")["ready"])
         await asyncio.sleep(2)
         assert voters(machines, "n1") == {"n1", "n2"}
-        member = machines.nodes["n3"].groups[GROUP].node_id
+        member = machines.nodes["n3"].groups[GROUP].state.node_id
         await change(machines, "n2", ChangeMember(member, role=MemberRole.VOTER))
         await until(lambda: voters(machines, "n1") == {"n1", "n2", "n3"})
 
@@ -557,7 +557,7 @@ def test_a_release_that_does_not_know_the_cluster_s_level_is_not_let_in(
 ) -> None:
     async def scenario(machines: Machines) -> None:
         await formed(machines, "n1")
-        machines.nodes["n1"].groups[GROUP].levels.level += 1
+        machines.nodes["n1"].groups[GROUP].state.level += 1
         joining = asyncio.ensure_future(join(machines, "n2"))
         await until(lambda: "install the one that the members have" in caplog.text)
         joining.cancel()
@@ -575,13 +575,12 @@ def test_a_removed_node_ends_however_far_its_own_database_is_behind(
     """Unless the other one is behind it, there is no cluster yet, or a leader has it as a member."""
     told = []
     group = SimpleNamespace(
-        _opened=SimpleNamespace(identity=SimpleNamespace(cluster_id=cluster_id)),
-        leader=leader,
-        applied_index=5,
+        opened=SimpleNamespace(identity=SimpleNamespace(cluster_id=cluster_id)),
+        state=SimpleNamespace(leader=leader, applied_index=5),
         forming=SimpleNamespace(removed="removed"),
-        _node_failure=told.append,
+        _fail_node=told.append,
     )
-    Group.on_no_member(group, theirs)
+    Group._on_not_member(group, theirs)
     assert told == ["removed"] * ends
 
 
@@ -597,7 +596,7 @@ def test_a_machine_that_waits_to_be_let_in_says_so_once(
         group = machines.nodes["n3"].groups[GROUP]
         await until(lambda: group.forming.is_left_out)
         await until(lambda: "manage.py raftctl replace n3" in caplog.text)
-        assert "no cluster" in group.comparing.answer(CopyPart(resync=True)).refusal
+        assert "no cluster" in group.verifier.answer(CopyPart(resync=True)).refusal
         caplog.clear()
         for leader in ("n1", None, "n2", None):
             group.consensus._on_role(RoleChanged(Role.FOLLOWER, 100, leader))

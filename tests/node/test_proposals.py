@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.applier import Applied
 from raftdjango.node.proposals import pending as module
-from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire.placement import NotAppended
 from tests.node.group_view import GroupView
 
@@ -277,7 +277,9 @@ def test_asking_again_extends_the_deadline(view):
 
 def test_nothing_is_taken_before_the_cluster_has_formed():
     view = GroupView()
-    view.proposals = module.Proposals(view, now=lambda: view.time)
+    view.proposals = module.Proposals(
+        view, append=view.append, forward=view.forward, held_up=lambda: ""
+    )
     view.lead("me", 1)
     view.submit(b"a")
     assert view.appended == []
@@ -312,7 +314,7 @@ def test_a_stopping_node_refuses_what_was_never_sent_and_waits_for_the_rest(view
     view.submit(b"sent")
     view.lead(None, 1)
     view.submit(b"unsent")
-    stopping = Refusal(Reason.STOPPING, "stopping")
+    stopping = NodeRefusal(Reason.STOPPING, "stopping")
     view.proposals.close(stopping)
     view.submit(b"late")
     assert view.ends == {b"unsent": stopping, b"late": stopping}
@@ -325,7 +327,7 @@ def test_a_stopped_applier_leaves_doubt_only_where_there_is_some(view):
     view.submit(b"sent")
     view.lead(None, 1)
     view.submit(b"unsent")
-    view.proposals.fail_all(Refusal(Reason.STOPPED_APPLYING, "disk full"))
+    view.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, "disk full"))
     view.submit(b"late")
     assert view.ends[b"sent"].reason is Reason.UNCERTAIN
     assert view.ends[b"unsent"].reason is Reason.STOPPED_APPLYING

@@ -13,8 +13,8 @@ from raftcore.messages import ReadIndex, ReadIndexResponse
 from raftdjango.entries import LEVEL
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.limits import REFRESHES_MAX
-from raftdjango.node.proposals.pending import Reason, Refusal
-from raftdjango.node.raft.reads import DEAF_S, IndexReads
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.reads import LEGACY_LEADER_S, IndexReads
 from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.transport.links import CONTROL
 from raftdjango.wire.peer_pb2 import Batch
@@ -36,8 +36,11 @@ class GroupView:
         self.entries: list[Any] = []
         """Who waits for an entry."""
         self.holder = ""
-        self.reads = IndexReads(self, self, now=lambda: self.time, held_up=lambda: self.holder)
+        self.reads = IndexReads(self, self, read_index=self.read_index, held_up=lambda: self.holder)
         self.reads.open()
+
+    def now(self) -> float:
+        return self.time
 
     def read_index(self) -> int:
         self.last_id += 1
@@ -108,7 +111,7 @@ def test_a_read_waits_until_there_is_a_leader(view):
 
 
 def test_a_read_waits_until_the_cluster_has_formed(view):
-    reads = view.reads = IndexReads(view, view, now=lambda: view.time)
+    reads = view.reads = IndexReads(view, view, read_index=view.read_index, held_up=lambda: "")
     got = view.ask()
     view.pass_time(0.05)
     assert view.asked == []
@@ -151,7 +154,7 @@ def test_at_the_deadline_of_one_that_waits_to_ask_again(view):
 
 
 def test_a_node_that_stops_refuses_all(view):
-    refusal = Refusal(Reason.STOPPING, "bye")
+    refusal = NodeRefusal(Reason.STOPPING, "bye")
     asked = view.ask()
     view.lead(None, 2)
     parked = view.ask()
@@ -206,7 +209,7 @@ class TestLeaderOfAnEarlierRelease:
 
     def test_after_a_while_it_is_asked_again(self, view):
         self.deafen(view)
-        view.pass_time(DEAF_S)
+        view.pass_time(LEGACY_LEADER_S)
         view.ask()
         assert len(view.asked) == 1
 
@@ -243,7 +246,7 @@ def test_the_messages_travel_in_both_forms_of_batches_by_the_way_of_heartbeats()
 def test_a_peer_of_an_earlier_release_sees_nothing_of_them():
     """It refuses a batch with a core message that it does not know, and passes over other fields."""
     batch = Batch.FromString(encode_batch([QUESTION, ANSWER]))
-    batch.ClearField("later")
+    batch.ClearField("newer_raft")
     assert batch == Batch()
 
 
@@ -318,7 +321,7 @@ def test_a_refresh_outlives_the_loss_of_the_leader(cluster):
 def test_a_leader_that_does_not_understand_is_asked_by_an_entry(cluster):
     leader, reader = cluster.leader(), followers(cluster)[0]
     group = cluster.nodes[leader].groups[GROUP]
-    wait_until(lambda: group.level == LEVEL, "the entry that raises the level")
+    wait_until(lambda: group.state.level == LEVEL, "the entry that raises the level")
     receive = group.consensus.receive
     group.consensus.receive = lambda message: (
         None if isinstance(message, ReadIndex) else receive(message)

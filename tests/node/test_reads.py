@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.applier import Applied
 from raftdjango.entries import Barrier, Verdict, VerdictKind, decode_command
-from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.reads import BarrierReads
 
 
@@ -47,7 +47,7 @@ def test_those_who_come_during_a_round_share_the_next(rounds):
 
 def test_doubt_about_an_empty_entry_is_plain_unavailability(rounds):
     got = rounds.ask()
-    rounds.begun.pop()(Refusal(Reason.UNCERTAIN, "?"))
+    rounds.begun.pop()(NodeRefusal(Reason.UNCERTAIN, "?"))
     assert got[0].reason is Reason.UNAVAILABLE
     rounds.ask()
     assert len(rounds.begun) == 1

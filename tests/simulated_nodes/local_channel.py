@@ -75,7 +75,7 @@ class LocalStream:
             if not self.is_open:
                 raise ConnectionLost("the raftnode closed the connection")
             if left <= 0:
-                raise ConnectionLost("the raftnode did not answer in time", timed_out=True)
+                raise ConnectionLost("the raftnode did not answer in time")
             self._news = Event()
             # A raftnode that dies says nothing; its kernel does, soon after.
             self._news.wait(min(left, 0.01))

@@ -117,7 +117,7 @@ class Machine:
 
     async def _run(self, process: Process) -> None:
         join = Join(url=self.settings.url) if self.joins else None
-        self.node = RaftNode(self.settings, {GROUP: self.database}, join=join, with_http=False)
+        self.node = RaftNode(self.settings, {GROUP: self.database}, join=join)
         try:
             await self.node.start()
             await self.node.run()
@@ -156,9 +156,10 @@ class Machine:
             self._note_checkpoint(kept[log], shared.read_bytes())
         self.process.end()
         for group in self.node.groups.values() if self.node is not None else ():
-            group.copies.close()
-            group._opened.store.close()
-            group._opened.connection.close()
+            group.uploads.close()
+            group.snapshots.close()
+            group.opened.store.close()
+            group.opened.connection.close()
         if self.node is not None:
             self.node._lock.release()
         for path, content in kept.items():

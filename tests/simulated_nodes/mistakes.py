@@ -44,33 +44,33 @@ class Mistake(NamedTuple):
 MISTAKES = (
     Mistake(
         "a write counts before it is on the disk",
-        NODE + "consensus/log_writer.py",
+        NODE + "raft/log_writer.py",
         "        self._store.sync()\n",
         "",
     ),
     Mistake(
         "messages leave before what they say is durable",
-        NODE + "consensus/loop.py",
+        NODE + "raft/loop.py",
         "if effect.after <= self._persisted:\n",
         "if True:\n",
     ),
     Mistake(
         "the log is compacted before the database is synced",
-        NODE + "consensus/compaction.py",
+        NODE + "raft/compaction.py",
         "await asyncio.to_thread(self._sync_database)",
         "pass",
     ),
     Mistake(
         "the log does not go on from the copy",
-        NODE + "copies/taking.py",
+        NODE + "snapshots/receive.py",
         "            align(log, self._meta)",
         "            pass",
     ),
     Mistake(
         "a fresh read asks no leader",
-        NODE + "consensus/reads.py",
-        "            self._ask(Waiter(deadline, refreshed))",
-        "            refreshed(self._view.applied_index)",
+        NODE + "raft/reads.py",
+        "            self._ask(PendingRead(deadline, refreshed))",
+        "            refreshed(self._state.applied_index)",
     ),
     Mistake(
         "a repeated proposal is applied again",
@@ -80,15 +80,15 @@ MISTAKES = (
     ),
     Mistake(
         "a write that was handed over is said not to have been made",
-        NODE + "writes/proposals.py",
-        "return self.handed > 0",
+        NODE + "proposals/pending.py",
+        "return self.attempts > 0",
         "return False",
     ),
     Mistake(
         "a node that differs takes no copy",
-        NODE + "copies/comparing.py",
-        "            self._take()\n        group.leave",
-        "            pass\n        group.leave",
+        NODE + "verify/compare.py",
+        "            self._begin_resync()\n        self._refuse",
+        "            pass\n        self._refuse",
     ),
     Mistake(
         "a file becomes the database without the product's own tables",
@@ -105,7 +105,7 @@ MISTAKES = (
     Mistake(
         "a holder begins before its machine shows the earlier writes",
         LOCKS + "node.py",
-        "view.applied_index >= granted.index",
+        "host.applied_index >= granted.index",
         "True",
     ),
     Mistake(
@@ -128,9 +128,9 @@ MISTAKES = (
     ),
     Mistake(
         "a write that is sent back stays with the leader",
-        NODE + "writes/forwards.py",
+        NODE + "proposals/forwarded.py",
         "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n",
-        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n            self.take(*held)\n",
+        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n            self.receive(*held)\n",
     ),
 )
 

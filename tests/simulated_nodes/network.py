@@ -11,7 +11,7 @@ import requests
 
 from raftdjango.api.views import JOIN_S
 from raftdjango.node.bootstrap.decisions import PeerRefused
-from raftdjango.node.proposals.pending import Refusal
+from raftdjango.node.proposals.pending import NodeRefusal
 from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.transport.calls import UNREACHABLE, CallRefused, Reply
 from raftdjango.node.transport.links import REPEATED_LOCK_MESSAGES
@@ -162,7 +162,7 @@ class Request:
                 *_, items = (assembly.add(Batch.FromString(each).fragment) for each in cut(items))
             transport.take(self._identity, items)
         except PeerRefused as error:
-            answer = CallRefused(error.code, error.detail, answer, served.applied_index)
+            answer = CallRefused(error.code, error.detail, answer, served.state.applied_index)
         if not self._network.loses(receiver.name, self._sender.name):
             self._sender.after(self._network.delay_s(), self._link.on_answer, answer)
 
@@ -205,7 +205,7 @@ class BlockingCalls:
         sleep(network.delay_s())
         batch, sender = answers[0], group.transport.identity
         if isinstance(batch, CallRefused):
-            raise CallRefused(batch.code, batch.detail, sender, group.applied_index)
+            raise CallRefused(batch.code, batch.detail, sender, group.state.applied_index)
         return Reply(
             sender,
             [],
@@ -225,7 +225,7 @@ def _give_copy(group, sender, batch, answer) -> None:
 
 def _let_in(group, sender, batch, answer) -> None:
     def ended(end) -> None:
-        if isinstance(end, Refusal):
+        if isinstance(end, NodeRefusal):
             answer(CallRefused("not_let_in", end.message))
         else:
             answer(Batch(join=Join(index=end.index, versions=versions())))

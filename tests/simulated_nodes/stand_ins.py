@@ -19,11 +19,10 @@ import raftdjango.node
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
-from raftdjango.node import group
-from raftdjango.node import startup as opening
-from raftdjango.node.snapshots import receive as taking
-from raftdjango.node.transport import copy_client as lines
-from raftdjango.node.transport import transport
+from raftdjango.node import group, process, startup
+from raftdjango.node.snapshots import receive
+from raftdjango.node.transport import copy_client, transport
+from tests.node.network import NoHttpServer
 from tests.simulated_nodes import clockwork
 from tests.simulated_nodes.clockwork import PROCESS, the_loop
 from tests.simulated_nodes.local_channel import LocalChannel, LocalStream
@@ -66,9 +65,9 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
         return the_loop().time()
 
     def fsync(descriptor: int) -> None:
-        process = PROCESS.get()
-        if process is not None:
-            process.machine.on_sync(Path(f"/proc/self/fd/{descriptor}").readlink())
+        running = PROCESS.get()
+        if running is not None:
+            running.machine.on_sync(Path(f"/proc/self/fd/{descriptor}").readlink())
 
     return {
         "time": Module(
@@ -123,13 +122,14 @@ def installed(rng: random.Random):
     put(proposal_ids, "_pid", -1)
     put(proposal_ids, "_counter", 0)
     put(group, "Channel", LocalChannel)
+    put(process, "HttpServer", lambda node: NoHttpServer())
     put(client_socket, "Stream", LocalStream)
     put(transport, "Link", SimulatedLink)
-    put(taking, "Caller", BlockingCalls)
-    put(lines, "Caller", BlockingCalls)
+    put(receive, "Caller", BlockingCalls)
+    put(copy_client, "Caller", BlockingCalls)
     log = SimpleNamespace(open=_open_log)
-    put(opening, "WriteAheadLog", log)
-    put(taking, "WriteAheadLog", log)
+    put(startup, "WriteAheadLog", log)
+    put(receive, "WriteAheadLog", log)
     try:
         yield
     finally:

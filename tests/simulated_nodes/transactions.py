@@ -87,7 +87,9 @@ class Transaction:
         world, machine = self._world, self._machine
         before, cuts = world.promises.counted, machine.power_cuts
         # A leader that is deposed without knowing it may lack acknowledged writes.
-        knows_leader = machine.serves and machine.node.groups[GROUP].term >= max(world.leaders)
+        knows_leader = machine.serves and machine.node.groups[GROUP].state.term >= max(
+            world.leaders
+        )
         take = LockRequest(
             proposal_id=self._token,
             longest_ms=2000,

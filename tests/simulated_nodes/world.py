@@ -340,7 +340,7 @@ class World:
             made = each.proposal_id, each.verdict
             if self.applied.setdefault(each.index, made) != made:
                 raise Violation(
-                    f"{group.node_id} makes {made} of entry {each.index}, another node "
+                    f"{group.state.node_id} makes {made} of entry {each.index}, another node "
                     f"{self.applied[each.index]}"
                 )
 

@@ -20,10 +20,10 @@ from raftdjango.entries import (
     VerdictKind,
     decode_command,
 )
-from raftdjango.node import legacy_workers as earlier_workers
-from raftdjango.node.leadership_transfer import ask_to_lead, until
+from raftdjango.node import legacy_workers
 from raftdjango.node.legacy_workers import KEYS_MAX, SHARED_FILE, SPARE_KEYS, Leases, applier_waits
-from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.leadership_transfer import LeadershipTransfer, until
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.worker_pb2 import LeaseKeys
 from raftdjango.write_lock.leader import GATHER_S, LIMIT_S
@@ -124,22 +124,24 @@ def test_under_an_earlier_leader_a_worker_waits_and_then_makes_do_with_a_turn(wo
 def test_an_upgraded_voter_asks_to_lead():
     group = mock.Mock(node_id="n2", leader="n1", term=7, level=MEMBERS_LEVEL)
     group.proposals.closed, group.core.membership.voters = None, {"n1"}
-    ask_to_lead(group)
+    transfer = LeadershipTransfer(group, group.consensus, group.proposals, group.locks)
+    transfer.take_over_from_legacy_leader()
     assert group.mock_calls == []
     group.core.membership.voters.add("n2")
-    ask_to_lead(group)
+    transfer.take_over_from_legacy_leader()
     assert group.mock_calls == [mock.call.proposals.submit_own(HandOver("n2"))]
 
 
 def test_against_the_first_release_it_campaigns_only_with_the_whole_log(world, n2, n3):
     make_earlier(world, "n1", LockMessage.END)
-    n2.core, n2.level = SimpleNamespace(membership=SimpleNamespace(voters={"n2"})), 1
+    n2.level = 1
     n2.consensus, n2.applies = mock.Mock(), False
+    transfer = LeadershipTransfer(n2, n2.consensus, n2.proposals, n2.locks)
     n3.write(b"before")
 
     async def scenario():
-        ask_to_lead(n2)
-        ask_to_lead(n2)
+        transfer.take_over_from_legacy_leader()
+        transfer.take_over_from_legacy_leader()
         await asyncio.sleep(0.05)
         world.settle()
         n3.write(b"held back")
@@ -171,10 +173,12 @@ class Log:
         self.next_key += decode_command(command).body.count
         settled(self.end or Applied(self.index, proposal_id, verdict, 0))
 
-    def lease(self, count, table="t", *, in_turn=False, **options):
+    def lease(self, count, table="t", *, holds_lock=False, **options):
         got = []
         asked = LeaseKeys(table=table, count=count, **options)
-        self._leases.lease(asked, timeout_ms=1000, deadline=0, given=got.append, in_turn=in_turn)
+        self._leases.lease(
+            asked, timeout_ms=1000, deadline=0, leased=got.append, holds_lock=holds_lock
+        )
         return got.pop()
 
 
@@ -187,8 +191,8 @@ def test_keys_are_given_once_and_in_order_from_few_leases():
 def test_a_worker_in_its_turn_gets_spare_keys_but_no_new_lease():
     log = Log()
     log.lease(1)
-    assert log.lease(1, in_turn=True) == range(2, 3)
-    assert isinstance(log.lease(2 * SPARE_KEYS, in_turn=True), Refusal)
+    assert log.lease(1, holds_lock=True) == range(2, 3)
+    assert isinstance(log.lease(2 * SPARE_KEYS, holds_lock=True), NodeRefusal)
     assert log.index == 1
 
 
@@ -207,15 +211,15 @@ def test_keys_lie_above_a_given_one_and_come_from_behind_a_given_entry():
 @pytest.mark.parametrize(("count", "table"), [(0, "t"), (KEYS_MAX + 1, "t"), (5, "")])
 def test_a_request_out_of_bounds_never_reaches_the_log(count, table):
     log = Log()
-    assert isinstance(log.lease(count, table), Refusal)
+    assert isinstance(log.lease(count, table), NodeRefusal)
     assert log.index == 0
 
 
 @pytest.mark.parametrize(
     ("end", "reason", "words"),
     [
-        (Refusal(Reason.STOPPING, "being stopped"), Reason.STOPPING, "being stopped"),
-        (Refusal(Reason.UNCERTAIN, "?"), Reason.UNAVAILABLE, "in time"),
+        (NodeRefusal(Reason.STOPPING, "being stopped"), Reason.STOPPING, "being stopped"),
+        (NodeRefusal(Reason.UNCERTAIN, "?"), Reason.UNAVAILABLE, "in time"),
         (Verdict(VerdictKind.CONFLICT, message="no such table"), Reason.UNAVAILABLE, "no such"),
         (
             Verdict(VerdictKind.OPERATIONAL_ERROR, message="table t has no keys left"),
@@ -226,7 +230,7 @@ def test_a_request_out_of_bounds_never_reaches_the_log(count, table):
 )
 def test_a_worker_is_told_why_it_gets_no_keys(end, reason, words):
     log = Log()
-    log.end = end if isinstance(end, Refusal) else Applied(1, b"id", end, 0)
+    log.end = end if isinstance(end, NodeRefusal) else Applied(1, b"id", end, 0)
     refusal = log.lease(5)
     assert refusal.reason is reason
     assert words in refusal.message
@@ -248,7 +252,7 @@ print(int.from_bytes(file.read(8), sys.byteorder))
 def test_workers_can_read_that_the_applier_waits_and_give_way_at_once_for_a_lease(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(earlier_workers, "_leasing", {})
+    monkeypatch.setattr(legacy_workers, "_leasing", {})
 
     def look():
         return subprocess.check_output([sys.executable, "-c", LOOK, shared], text=True).strip()
@@ -262,9 +266,9 @@ def test_workers_can_read_that_the_applier_waits_and_give_way_at_once_for_a_leas
     assert look() == "0"
     proposals = mock.Mock()
     leases, asked = Leases(proposals, cluster_time_ms=lambda: 0), LeaseKeys(table="t", count=1)
-    leases.lease(asked, timeout_ms=1000, deadline=float("inf"), given=lambda keys: None)
+    leases.lease(asked, timeout_ms=1000, deadline=float("inf"), leased=lambda keys: None)
     with applier_waits(tmp_path, 77):
         assert look() == "locked 1"
-    proposals.submit.call_args.kwargs["settled"](Refusal(Reason.BUSY, ""))
+    proposals.submit.call_args.kwargs["settled"](NodeRefusal(Reason.BUSY, ""))
     with applier_waits(tmp_path, 77):
         assert look() == "locked 77"

@@ -14,7 +14,7 @@ from raftdjango.client import LockedOut
 from raftdjango.entries import Command, encode_command
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node import group
-from raftdjango.node import leadership_transfer as handing_over
+from raftdjango.node.raft import leadership_transfer
 from raftdjango.write_lock import leader as keeper
 from tests.node.nodes import (
     GROUP,
@@ -59,7 +59,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     # Nothing here depends on how fast the machine is.
     for name in ("SILENCE_S", "HELD_S", "GATHER_S", "ROWS_LIMIT_S"):
         monkeypatch.setattr(keeper, name, 600.0)
-    monkeypatch.setattr(handing_over, "DRAIN_S", PATIENCE_S)
+    monkeypatch.setattr(leadership_transfer, "DRAIN_S", PATIENCE_S)
     monkeypatch.setattr(group, "DRAIN_S", PATIENCE_S)
     with ThreadPoolExecutor() as pool, Site(election_timeout_ms=1500) as site:
         site.prepare(pool)
@@ -125,7 +125,7 @@ def test_locks_outlive_the_leader_that_granted_them(site, keys):
 def test_a_handover_waits_for_the_holder(site):
     holder = site.client(site.second)
     lock(holder, b"t")
-    hand_over = handing_over.hand_over(site.nodes[site.first].groups[GROUP])
+    hand_over = site.nodes[site.first].groups[GROUP].leadership.hand_over()
     handed = asyncio.run_coroutine_threadsafe(hand_over, site.thread.loop)
     wait_until(lambda: holder.keep(b"t").wanted, "the holder to be asked to yield")
     assert (site.leader(), handed.done()) == (site.first, False)

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from raftcore import NotLeader
 from raftcore.types import Role
 from raftdjango.applier import Applied
 from raftdjango.entries import BlindDelete, Command, WriteSet, decode_command, encode_command
-from raftdjango.node.group import Group
-from raftdjango.node.proposals.forwarded import Forwards
-from raftdjango.node.proposals.leader import Intake
-from raftdjango.node.proposals.pending import SWEEP_S, Proposals, Reason, Refusal
+from raftdjango.node.proposals.pending import SWEEP_S, NodeRefusal, Reason
+from raftdjango.node.proposals.write_path import WritePath
 from raftdjango.node.raft.applier_runner import AppliedBatch
 from raftdjango.node.transport.port import Forward
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.worker_pb2 import LockRequest, LockState
 from raftdjango.write_lock.leader import LockKeeper
-from raftdjango.write_lock.node import Locks
 from tests.node.nodes import NOTES, asking
 
+NAMES = ("n1", "n2", "n3")
 SENT_BACK = Reason.LOCKED
 
 
@@ -40,7 +38,7 @@ class World:
         self.mail: list[tuple[str, str, Any]] = []
         self.carry: Callable[[str, str, Any], Any] = lambda sender, to, item: item
         """What arrives of a message; None if it is lost."""
-        self.nodes = {name: Node(self, name) for name in ("n1", "n2", "n3")}
+        self.nodes = {name: Node(self, name) for name in NAMES}
         self.elect("n1")
 
     @property
@@ -78,10 +76,8 @@ class World:
 
 
 class Node:
-    """It stands for a group, and for that group's core and transport."""
+    """Stands for the state, the Raft core and the transport of a group."""
 
-    append, forward, send_turn = Group.append, Group.forward, Group.send_turn
-    let_go, send_back, answered = Group.let_go, Group.send_back, Group._on_forward_answer
     stopped = stopping = False
 
     def __init__(self, world: World, name: str) -> None:
@@ -98,18 +94,22 @@ class Node:
         self.ends: dict[bytes, int | Reason] = {}
         """The index of each proposal, or why it has none."""
         self._again: list[LockRequest] = []
-        self.transport = self.consensus = self
-        self.locks = Locks(self, election_timeout_s=1.0)
-        self.forwards = Forwards(self)
-        self.proposals = Proposals(self, now=self.now, rng=random.Random(1))
-        self.proposals.open()
-        self._intake = Intake(
+        self.core = self
+        self.membership = SimpleNamespace(voters=NAMES)
+        self.writes = WritePath(
             self,
-            command_bytes_max=1 << 20,
+            self,
+            send=self.send,
+            queue=self.send,
             overloaded=lambda: False,
-            now_ms=lambda: 0,
-            admit=self.locks.keeper.admit,
+            held_up=lambda: self.process,
+            command_bytes_max=1 << 20,
+            election_timeout_s=1.0,
         )
+        self.locks, self.forwards = self.writes.locks, self.writes.forwards
+        self.proposals = self.writes.proposals
+        self.proposals._rng.seed(1)
+        self.proposals.open()
 
     # -- what its workers do
 
@@ -142,8 +142,8 @@ class Node:
     def write(self, proposal_id: bytes, body: Any = None, *, may_send_back: bool = True) -> None:
         """Propose a command, by default a write of the first note."""
 
-        def settled(end: Applied | Refusal) -> None:
-            self.ends[proposal_id] = end.reason if isinstance(end, Refusal) else end.index
+        def settled(end: Applied | NodeRefusal) -> None:
+            self.ends[proposal_id] = end.reason if isinstance(end, NodeRefusal) else end.index
             if self.ends[proposal_id] is not SENT_BACK:
                 self.locks.end(proposal_id)
 
@@ -160,17 +160,15 @@ class Node:
     def follow(self, leader: str | None) -> None:
         self.leader, self.term = leader, self.term + 1
         self.role = Role.LEADER if leader == self.node_id else Role.FOLLOWER
-        self.locks.on_leader(self.world.nodes)
-        self.forwards.let_all_go()
-        self.proposals.on_leader()
+        self.writes.on_leader()
 
     def receive(self, sender: str, item: Any) -> None:
         if isinstance(item, LockMessage):
             self.locks.on_turn(sender, item)
         elif isinstance(item, Forward):
-            self.forwards.take(sender, item)
+            self.forwards.receive(sender, item)
         else:
-            self.answered(item)
+            self.proposals.on_forward_answer(item)
 
     def apply(self) -> bool:
         """Let waiting workers ask again, and apply the log; return whether there was anything to do."""
@@ -197,9 +195,6 @@ class Node:
     def now(self) -> float:
         return self.world.time
 
-    def held_up(self) -> str:
-        return self.process
-
     def propose(self, command: bytes, now_ms: int) -> tuple[int, int]:
         if self.role is not Role.LEADER:
             raise NotLeader(self.leader)
@@ -213,5 +208,3 @@ class Node:
         if isinstance(item, LockMessage):  # The sender may change its own later.
             item = LockMessage.FromString(item.SerializeToString())
         self.world.mail.append((self.node_id, to, item))
-
-    queue = send

@@ -34,7 +34,7 @@ UNFORMED_LOG_ENTRIES_MAX = 10_000
 """Entries looked through at start for an id that was logged and not applied."""
 
 
-class Formation:
+class BootstrapDriver:
     """One group's forming.  Lives on the loop."""
 
     def __init__(
@@ -62,7 +62,7 @@ class Formation:
             row.incarnation for row in self._forming.members.values()
         )
 
-    def recall(
+    def load(
         self, cluster_id: bytes, members: Iterable[MemberRow], log: LogReader, index: int = 0
     ) -> None:
         """Take up what database and log say at start."""
@@ -82,7 +82,7 @@ class Formation:
         for entry in entries:
             for index in [index for index in self._logged if index >= entry.index]:
                 del self._logged[index]
-            if entry.kind is EntryKind.COMMAND and (cluster_id := _forms(entry.data)):
+            if entry.kind is EntryKind.COMMAND and (cluster_id := _cluster_id_in(entry.data)):
                 self._logged[entry.index] = cluster_id
         first = min(self._logged, default=0)
         self._forming.has_logged(self._logged.get(first, b""))
@@ -113,7 +113,7 @@ class Formation:
             self._proposals.submit_own(BindIncarnation(node_id, incarnation))
 
 
-def _forms(data: bytes) -> bytes:
+def _cluster_id_in(data: bytes) -> bytes:
     """The cluster id that a command gives, if it gives one."""
     try:
         body = decode_command(data).body

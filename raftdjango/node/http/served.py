@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from raftdjango.conf import Settings
-    from raftdjango.node.membership import Membership
-    from raftdjango.node.snapshots.send import Copies
+    from raftdjango.node.http.copy_requests import CopyRequests
+    from raftdjango.node.members.changes import MembershipChanges
     from raftdjango.node.transport.transport import Transport
 
 REQUEST_KEY = "raftdjango.server"
@@ -30,10 +30,10 @@ class ServedGroup(Protocol):
     def transport(self) -> Transport: ...
 
     @property
-    def copies(self) -> Copies: ...
+    def copies(self) -> CopyRequests: ...
 
     @property
-    def membership(self) -> Membership: ...
+    def membership(self) -> MembershipChanges: ...
 
     def status(self) -> dict[str, Any]:
         """What `raftctl status --json` prints."""

@@ -26,9 +26,8 @@ from django.http import HttpResponse
 from django.urls import Resolver404, get_resolver
 from rest_framework.response import Response
 
-from raftdjango.consistency import local
-from raftdjango.node.address import addresses, is_loopback
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.http.address import addresses, is_loopback
 from raftdjango.node.http.served import REQUEST_KEY, Switching
 from raftdjango.node.http.wire import BODY_BYTES_MAX, TooLong, next_event, read_body
 
@@ -220,10 +219,8 @@ class HttpServer:
             request = WSGIRequest(environ)
             request._body = body  # The project's bound for uploads is not ours.
             match = self._resolver.resolve(request.path)
-            # An operator has to be let in when the cluster has no majority.
-            with local():
-                response: HttpResponse = match.func(request, **match.kwargs)
-                return response.render() if isinstance(response, Response) else response
+            response: HttpResponse = match.func(request, **match.kwargs)
+            return response.render() if isinstance(response, Response) else response
         except Resolver404:
             return refusal(404, "not_found", "There is nothing at this address.")
         except Exception as error:

@@ -3,31 +3,32 @@
 A proposal may be appended more than once, by this node or by leaders it was forwarded to: the id
 makes the applier write it once.  So the only questions here are when to send
 again, which is cheap to answer too often, and what is known at the deadline, which must be exact:
-UNAVAILABLE only if the proposal was never handed to a core or a transport, else UNCERTAIN.
+UNAVAILABLE only if the proposal was never attempts to a core or a transport, else UNCERTAIN.
 
-Waiting costs an entry in a dictionary, never a thread.
+PendingProposal costs an entry in a dictionary, never a thread.
 """
 
 from __future__ import annotations
 
 import logging
 import random
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, encode_command
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
 from raftdjango.wire import worker_pb2
+from raftdjango.wire.peer_pb2 import ForwardAnswer
 from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
     from raftdjango.applier import Applied
     from raftdjango.entries import Body
     from raftdjango.node.raft.applier_runner import AppliedBatch
+    from raftdjango.node.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -54,43 +55,24 @@ class Reason(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class NodeRefusal:
     """A proposal's end without a verdict."""
 
     reason: Reason
     message: str
 
 
+Refusal = NodeRefusal
+
 OWN_TIMEOUT_S = 10.0
 """Of what the node proposes itself; what is still wanted then is proposed again."""
 
-Settled = Callable[["Applied | Refusal"], None]
+Settled = Callable[["Applied | NodeRefusal"], None]
 """Called once, on the loop."""
 
 
-class GroupView(Protocol):
-    """What proposals stand on: the group's view of consensus, and its ways to the leader."""
-
-    node_id: str
-
-    @property
-    def leader(self) -> str | None: ...
-
-    @property
-    def term(self) -> int: ...
-
-    @property
-    def applied_index(self) -> int: ...
-
-    def append(self, proposal_id: bytes, command: bytes) -> Placement:
-        """Append here, as the leader."""
-
-    def forward(self, to: str, proposal_id: bytes, command: bytes) -> None:
-        """Send to the leader; may be lost."""
-
-
 @dataclass(slots=True, eq=False)
-class Waiting:
+class PendingProposal:
     """A proposal that is not settled.  Invariant: index > 0 implies term > 0 and left."""
 
     proposal_id: bytes
@@ -100,8 +82,8 @@ class Waiting:
     internal: bool = False
     may_send_back: bool = False
     """Whether its worker would rather be told that it is locked out than have it sent again."""
-    handed: int = 0
-    """How often it was handed to a core or a transport, and is not known to have been refused."""
+    attempts: int = 0
+    """How often it was attempts to a core or a transport, and is not known to have been refused."""
     term: int = 0
     """Term in which it was last appended or sent; 0: no leader has it as far as is known."""
     index: int = 0
@@ -109,9 +91,9 @@ class Waiting:
     retry_at: float = 0.0
 
     @property
-    def left(self) -> bool:
+    def was_sent(self) -> bool:
         """Handed over at least once: from then on the outcome is uncertain."""
-        return self.handed > 0
+        return self.attempts > 0
 
 
 class Proposals:
@@ -119,25 +101,32 @@ class Proposals:
 
     def __init__(
         self,
-        view: GroupView,
+        state: GroupState,
         *,
-        now: Callable[[], float] = time.monotonic,
+        append: Callable[[bytes, bytes], Placement],
+        forward: Callable[[str, bytes, bytes], None],
+        held_up: Callable[[], str],
         rng: random.Random | None = None,
-        held_up: Callable[[], str] = lambda: "",
     ) -> None:
-        """`held_up` names the process that keeps this node from applying anything."""
-        self._view = view
+        """`append(proposal_id, command)` appends on this node, when it leads.
+
+        `forward(leader, proposal_id, command)` sends to another node; the message may be lost.
+        `held_up` names the process that keeps the applier waiting, or returns "".
+        """
+        self._state = state
+        self._append = append
+        self._forward = forward
         self._held_up = held_up
-        self._now = now
+        self._now = state.now
         self._rng = rng or random.Random()  # noqa: S311 - jitter, not secrets
-        self._waiting: dict[bytes, Waiting] = {}
+        self._waiting: dict[bytes, PendingProposal] = {}
         self._by_index: dict[int, bytes] = {}
         self._own: dict[Body, bytes] = {}
         """What `submit_own` waits for, and under which id."""
         self._bytes = 0
         self._settled_term = 0
         self._open = False
-        self.closed: Refusal | None = None
+        self.closed: NodeRefusal | None = None
         """Why this node takes no more writes; None while it does."""
 
     def __len__(self) -> int:
@@ -154,10 +143,10 @@ class Proposals:
             self._open = True
             self.place_unsent()
 
-    def close(self, refusal: Refusal) -> None:
+    def close(self, refusal: NodeRefusal) -> None:
         """Take nothing more; what was never sent is refused, the rest is still waited for."""
         self.closed = refusal
-        for waiting in [w for w in self._waiting.values() if not w.left]:
+        for waiting in [w for w in self._waiting.values() if not w.was_sent]:
             self._settle(waiting, refusal)
 
     def submit(
@@ -184,9 +173,11 @@ class Proposals:
             return
         full = len(self._waiting) >= WAITING_PROPOSALS_MAX
         if full or (self._waiting and self._bytes + len(command) > WAITING_BYTES_MAX):
-            settled(Refusal(Reason.BUSY, f"{len(self._waiting)} proposals are waiting already"))
+            settled(NodeRefusal(Reason.BUSY, f"{len(self._waiting)} proposals are waiting already"))
             return
-        waiting = Waiting(proposal_id, command, deadline, [settled], internal, may_send_back)
+        waiting = PendingProposal(
+            proposal_id, command, deadline, [settled], internal, may_send_back
+        )
         self._waiting[proposal_id] = waiting
         self._bytes += len(command)
         self._place(waiting)
@@ -200,10 +191,10 @@ class Proposals:
             return
         proposal_id = self._own.setdefault(body, proposal_ids.next())
 
-        def ended(end: Applied | Refusal) -> None:
+        def ended(result: Applied | NodeRefusal) -> None:
             self._own.pop(body, None)
             if settled is not None:
-                settled(end)
+                settled(result)
 
         command = encode_command(Command(proposal_id, 0, body))
         deadline = self._now() + OWN_TIMEOUT_S
@@ -239,13 +230,23 @@ class Proposals:
                     self._forget_place(other)
                     self._place(other)
 
+    def on_forward_answer(self, answer: ForwardAnswer) -> None:
+        """Handle a peer's answer to a proposal that this node has forwarded."""
+        if answer.result == ForwardAnswer.ACCEPTED:
+            self.on_accepted(answer.proposal_id, answer.term, answer.index)
+        elif answer.result == ForwardAnswer.TOO_LARGE:
+            self.on_refused(answer.proposal_id, too_large=True)
+        else:
+            is_locked = answer.result == ForwardAnswer.LOCKED
+            self.on_not_appended(answer.proposal_id, is_locked=is_locked)
+
     def on_accepted(self, proposal_id: bytes, term: int, index: int) -> None:
         """The leader of `term` appended it at `index`."""
         waiting = self._waiting.get(proposal_id)
         if waiting is None or term < waiting.term:
             return
         self._forget_place(waiting)
-        if index <= self._view.applied_index:
+        if index <= self._state.applied_index:
             # It was applied here before it was asked for here, or lost its place to another.  The
             # leader's own applier may be behind, so it gets a moment before it is asked again.
             waiting.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
@@ -261,7 +262,7 @@ class Proposals:
             return
         if too_large:
             # Asked once, the node that says so is the only one that could have it.
-            self._settle(waiting, _too_large(waiting, certain=waiting.handed <= 1))
+            self._settle(waiting, _too_large(waiting, certain=waiting.attempts <= 1))
             return
         waiting.term = 0
         waiting.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
@@ -269,7 +270,7 @@ class Proposals:
     def on_not_appended(self, proposal_id: bytes, *, is_locked: bool) -> None:
         """A peer has answered that it has not appended one of the copies that were sent to it."""
         if (waiting := self._waiting.get(proposal_id)) is not None and not waiting.index:
-            waiting.handed = max(waiting.handed - 1, 0)
+            waiting.attempts = max(waiting.attempts - 1, 0)
             (self.on_locked if is_locked else self.on_refused)(proposal_id)
 
     def on_locked(self, proposal_id: bytes) -> None:
@@ -277,8 +278,8 @@ class Proposals:
         waiting = self._waiting.get(proposal_id)
         if waiting is None or waiting.index:
             return
-        if waiting.may_send_back and not waiting.left:
-            self._settle(waiting, Refusal(Reason.LOCKED, "another transaction has a lock"))
+        if waiting.may_send_back and not waiting.was_sent:
+            self._settle(waiting, NodeRefusal(Reason.LOCKED, "another transaction has a lock"))
         else:
             self.on_refused(proposal_id)
 
@@ -315,48 +316,48 @@ class Proposals:
             if not waiting.term and waiting.proposal_id in self._waiting:  # See `sweep`.
                 self._place(waiting)
 
-    def fail_all(self, refusal: Refusal) -> None:
+    def fail_all(self, refusal: NodeRefusal) -> None:
         """The applier stopped: nothing here will ever be met by it."""
         self.closed = refusal
         for waiting in list(self._waiting.values()):
-            end = Refusal(Reason.UNCERTAIN, refusal.message) if waiting.left else refusal
-            self._settle(waiting, end)
+            result = NodeRefusal(Reason.UNCERTAIN, refusal.message) if waiting.was_sent else refusal
+            self._settle(waiting, result)
 
-    def _is_placed(self, waiting: Waiting) -> bool:
+    def _is_placed(self, waiting: PendingProposal) -> bool:
         """Whether the present leader has it in its log: then it comes, or the term changes."""
-        return waiting.index > 0 and waiting.term == self._view.term
+        return waiting.index > 0 and waiting.term == self._state.term
 
-    def _place(self, waiting: Waiting) -> None:
+    def _place(self, waiting: PendingProposal) -> None:
         if not (self._open or waiting.internal):
             return
-        view = self._view
-        leader = view.leader
+        state = self._state
+        leader = state.leader
         if leader is None:
             return
-        if not (waiting.left or waiting.internal) and self._held_up():
+        if not (waiting.was_sent or waiting.internal) and self._held_up():
             # It would be made, and this node could not tell: the worker might make it again.
             return
-        if leader == view.node_id:
-            self._placed_here(waiting, view.append(waiting.proposal_id, waiting.command))
+        if leader == state.node_id:
+            self._placed_here(waiting, self._append(waiting.proposal_id, waiting.command))
             return
-        waiting.handed += 1
-        waiting.term, waiting.index = view.term, 0
-        patience = ANSWER_RETRY_S + len(waiting.command) / ANSWER_BYTES_PER_S
-        waiting.retry_at = self._now() + self._jitter(patience)
-        view.forward(leader, waiting.proposal_id, waiting.command)
+        waiting.attempts += 1
+        waiting.term, waiting.index = state.term, 0
+        timeout_s = ANSWER_RETRY_S + len(waiting.command) / ANSWER_BYTES_PER_S
+        waiting.retry_at = self._now() + self._jitter(timeout_s)
+        self._forward(leader, waiting.proposal_id, waiting.command)
 
-    def _placed_here(self, waiting: Waiting, placement: Placement) -> None:
+    def _placed_here(self, waiting: PendingProposal, placement: Placement) -> None:
         if placement is NotAppended.TOO_LARGE:
-            self._settle(waiting, _too_large(waiting, certain=not waiting.left))
+            self._settle(waiting, _too_large(waiting, certain=not waiting.was_sent))
         elif placement is NotAppended.LOCKED:
             self.on_locked(waiting.proposal_id)
         elif isinstance(placement, NotAppended):
             waiting.term = waiting.index = 0
             # What is held back for a lock is placed when that is free.
-            patience = ANSWER_RETRY_S if placement is NotAppended.HELD else BUSY_RETRY_S
-            waiting.retry_at = self._now() + self._jitter(patience)
+            timeout_s = ANSWER_RETRY_S if placement is NotAppended.HELD else BUSY_RETRY_S
+            waiting.retry_at = self._now() + self._jitter(timeout_s)
         else:
-            waiting.handed += 1
+            waiting.attempts += 1
             waiting.index, waiting.term = placement
             self._by_index[waiting.index] = waiting.proposal_id
 
@@ -367,56 +368,56 @@ class Proposals:
             waiting.index = waiting.term = 0
             self._place(waiting)
 
-    def _forget_place(self, waiting: Waiting) -> None:
+    def _forget_place(self, waiting: PendingProposal) -> None:
         if self._by_index.get(waiting.index) == waiting.proposal_id:
             del self._by_index[waiting.index]
         waiting.index = waiting.term = 0
 
-    def _settle(self, waiting: Waiting, end: Applied | Refusal) -> None:
+    def _settle(self, waiting: PendingProposal, result: Applied | NodeRefusal) -> None:
         del self._waiting[waiting.proposal_id]
         if self._by_index.get(waiting.index) == waiting.proposal_id:
             del self._by_index[waiting.index]
         self._bytes -= len(waiting.command)
         for settled in waiting.settled:
             try:
-                settled(end)
+                settled(result)
             except Exception:
                 # One worker's trouble is none of the others'.
                 logger.exception("The end of a proposal could not be told.")
 
-    def _expired(self, waiting: Waiting) -> Refusal:
+    def _expired(self, waiting: PendingProposal) -> NodeRefusal:
         holder = self._held_up()
         locked = f"the local database's write lock is held by {holder}" if holder else ""
-        if waiting.left:
-            return Refusal(
+        if waiting.was_sent:
+            return NodeRefusal(
                 Reason.UNCERTAIN,
-                f"Node {self._view.node_id} passed the write on, but could not learn in time "
+                f"Node {self._state.node_id} passed the write on, but could not learn in time "
                 "what became of it: it may or may not have been made"
                 + (f"; {locked}." if locked else "."),
             )
         why = (
             "no leader is known, so most likely no majority of the nodes can be reached"
-            if self._view.leader is None
+            if self._state.leader is None
             else "the cluster has not formed yet"
             if not self._open
             else locked or "the leader was busy"
         )
-        return Refusal(Reason.UNAVAILABLE, f"Nothing was written: {why}.")
+        return NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {why}.")
 
     def _jitter(self, shortest: float) -> float:
         return shortest * (1.0 + self._rng.random())
 
 
-def _too_large(waiting: Waiting, *, certain: bool) -> Refusal:
+def _too_large(waiting: PendingProposal, *, certain: bool) -> NodeRefusal:
     """Nodes may have different limits: one asked before may have appended what is too large here."""
     size = len(waiting.command)
     if certain:
-        return Refusal(
+        return NodeRefusal(
             Reason.TOO_LARGE,
             f"The transaction has {size} bytes, more than TRANSACTION_BYTES_MAX. Nothing was written. Split it "
             "into several.",
         )
-    return Refusal(
+    return NodeRefusal(
         Reason.UNCERTAIN,
         f"The transaction is {size} bytes long, too large for the present leader, but another node was "
         "asked before: it may or may not have been made. Have RAFTDJANGO['TRANSACTION_BYTES_MAX'] the "

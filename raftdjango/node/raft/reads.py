@@ -11,13 +11,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from raftcore.effects import ReadReady
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, encode_command
 from raftdjango.node.limits import REFRESHES_MAX
-from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,50 +25,20 @@ if TYPE_CHECKING:
     from raftcore.effects import ReadRefused
     from raftdjango.applier import Applied
     from raftdjango.node.proposals.pending import Proposals
+    from raftdjango.node.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 
-TOO_MANY = Refusal(Reason.BUSY, "too many reads wait for a read index")
-DEAF_S = 60.0
+TOO_MANY = NodeRefusal(Reason.BUSY, "too many reads wait for a read index")
+LEGACY_LEADER_S = 60.0
 """So long a leader that leaves questions unanswered is not asked again."""
 
-Refreshed = Callable[["int | Refusal"], None]
+Refreshed = Callable[["int | NodeRefusal"], None]
 """Told the applied index, or why there is none."""
 
 
-class FreshReads(Protocol):
-    """A way to a read index."""
-
-    def refresh(self, *, deadline: float, refreshed: Refreshed, by_entry: bool = False) -> None:
-        """Tell when the local database shows all that was committed when this was called.
-
-        `by_entry`: and an entry behind that, which moves the database's cluster time on.
-        """
-
-
-class GroupView(Protocol):
-    """What reads stand on: the group's view of consensus."""
-
-    node_id: str
-
-    @property
-    def leader(self) -> str | None: ...
-
-    @property
-    def term(self) -> int: ...
-
-    @property
-    def applied_index(self) -> int: ...
-
-    @property
-    def commit_index(self) -> int: ...
-
-    def read_index(self) -> int:
-        """Begin a read of the core's; the number that its outcome will bear."""
-
-
 @dataclass(frozen=True, slots=True, eq=False)
-class Waiter:
+class PendingRead:
     """A read that waits."""
 
     deadline: float
@@ -84,26 +54,30 @@ class IndexReads:
 
     def __init__(
         self,
-        view: GroupView,
+        state: GroupState,
         barriers: BarrierReads,
         *,
-        now: Callable[[], float],
-        held_up: Callable[[], str] = lambda: "",
+        read_index: Callable[[], int],
+        held_up: Callable[[], str],
     ) -> None:
-        """`held_up` names the process that keeps this node from applying anything."""
-        self._view = view
+        """`read_index` begins a read in the core, and returns the number that its outcome will have.
+
+        `held_up` names the process that keeps the applier waiting, or returns "".
+        """
+        self._state = state
         self._barriers = barriers
-        self._now = now
+        self._read_index = read_index
+        self._now = state.now
         self._held_up = held_up
-        self._asked: dict[int, Waiter] = {}
+        self._asked: dict[int, PendingRead] = {}
         """By the core's number."""
-        self._parked: list[Waiter] = []
+        self._parked: list[PendingRead] = []
         self._open = False
-        self._closed: Refusal | None = None
+        self._closed: NodeRefusal | None = None
         self._silent: tuple[str | None, int] | None = None
         """Leader and term of the last question that was not answered."""
-        self._deaf: tuple[str | None, int] | None = None
-        self._deaf_until = 0.0
+        self._legacy_leader: tuple[str | None, int] | None = None
+        self._legacy_until = 0.0
 
     def __len__(self) -> int:
         return len(self._asked) + len(self._parked)
@@ -113,13 +87,13 @@ class IndexReads:
         self._open = True
         self._ask_parked()
 
-    def close(self, refusal: Refusal) -> None:
+    def close(self, refusal: NodeRefusal) -> None:
         """Nothing will be answered any more: the node stops, or has stopped applying."""
         self._closed = refusal
         waiters = [*self._asked.values(), *self._parked]
         self._asked, self._parked = {}, []
         for waiter in waiters:
-            _tell(waiter, refusal)
+            _answer(waiter, refusal)
 
     def refresh(self, *, deadline: float, refreshed: Refreshed, by_entry: bool = False) -> None:
         """See `FreshReads`."""
@@ -130,7 +104,7 @@ class IndexReads:
         elif len(self) >= REFRESHES_MAX:
             refreshed(TOO_MANY)
         else:
-            self._ask(Waiter(deadline, refreshed))
+            self._ask(PendingRead(deadline, refreshed))
 
     def on_outcomes(self, outcomes: Sequence[ReadReady | ReadRefused]) -> None:
         """The core tells what became of reads; those that shared a question come together."""
@@ -140,13 +114,13 @@ class IndexReads:
             if isinstance(outcome, ReadReady):
                 self._silent = None
                 if waiter is not None:  # else its deadline has passed
-                    _tell(waiter, max(outcome.index, self._view.applied_index))
+                    _answer(waiter, max(outcome.index, self._state.applied_index))
                 continue
             unanswered = unanswered or outcome.reason == "no answer"
             if waiter is None:
                 continue
             if outcome.reason == "busy":
-                _tell(waiter, TOO_MANY)
+                _answer(waiter, TOO_MANY)
             else:
                 self._parked.append(waiter)
         if unanswered:
@@ -165,7 +139,7 @@ class IndexReads:
         ended += [waiter for waiter in self._parked if now >= waiter.deadline]
         self._parked = [waiter for waiter in self._parked if now < waiter.deadline]
         for waiter in ended:
-            _tell(waiter, Refusal(Reason.UNAVAILABLE, self._why()))
+            _answer(waiter, NodeRefusal(Reason.UNAVAILABLE, self._timeout_message()))
         self._ask_parked()
 
     def _ask_parked(self) -> None:
@@ -173,32 +147,32 @@ class IndexReads:
         for waiter in parked:
             self._ask(waiter)
 
-    def _ask(self, waiter: Waiter) -> None:
-        view = self._view
-        if not self._open or view.leader is None:
+    def _ask(self, waiter: PendingRead) -> None:
+        state = self._state
+        if not self._open or state.leader is None:
             self._parked.append(waiter)
-        elif self._deaf == (view.leader, view.term) and self._now() < self._deaf_until:
+        elif self._legacy_leader == (state.leader, state.term) and self._now() < self._legacy_until:
             self._barriers.refresh(deadline=waiter.deadline, refreshed=waiter.refreshed)
         else:
-            self._asked[view.read_index()] = waiter
+            self._asked[self._read_index()] = waiter
 
     def _unanswered(self) -> None:
         """Once may mean that the leader is gone; twice in a term, that it does not understand.
 
         For an election comes before the second time.
         """
-        asked = self._view.leader, self._view.term
+        asked = self._state.leader, self._state.term
         if self._silent == asked:
-            self._deaf, self._deaf_until = asked, self._now() + DEAF_S
+            self._legacy_leader, self._legacy_until = asked, self._now() + LEGACY_LEADER_S
         self._silent = asked
 
-    def _why(self) -> str:
-        view = self._view
-        behind = view.commit_index - view.applied_index
+    def _timeout_message(self) -> str:
+        state = self._state
+        behind = state.commit_index - state.applied_index
         holder = self._held_up()
         why = (
             "no leader is known, so most likely no majority of the nodes can be reached"
-            if view.leader is None
+            if state.leader is None
             else "the cluster has not formed yet"
             if not self._open
             else f"the local database's write lock is held by {holder}"
@@ -206,15 +180,15 @@ class IndexReads:
             else f"{behind} committed entries are not applied here yet"
             if behind > 0
             else "this node leads, but no majority of the others has confirmed it"
-            if view.leader == view.node_id
-            else f"the leader, {view.leader}, did not answer, or could not prove that it still leads"
+            if state.leader == state.node_id
+            else f"the leader, {state.leader}, did not answer, or could not prove that it still leads"
         )
-        return f"Node {view.node_id} could not be brought up to date in time: {why}."
+        return f"Node {state.node_id} could not be brought up to date in time: {why}."
 
 
-def _tell(waiter: Waiter, end: int | Refusal) -> None:
+def _answer(waiter: PendingRead, result: int | NodeRefusal) -> None:
     try:
-        waiter.refreshed(end)
+        waiter.refreshed(result)
     except Exception:
         # One worker's trouble is none of the others'.
         logger.exception("The end of a read could not be told.")
@@ -246,32 +220,29 @@ class BarrierReads:
         self._queued.append(refreshed)
         self._queued_deadline = max(self._queued_deadline, deadline)
         if not self._in_flight:
-            self._begin()
+            self._begin_round()
 
-    def _begin(self) -> None:
+    def _begin_round(self) -> None:
         self._in_flight, self._queued = self._queued, []
         deadline, self._queued_deadline = self._queued_deadline, 0.0
-        patience_ms = int((deadline - self._now()) * 1000) + 1000
+        timeout_ms = int((deadline - self._now()) * 1000) + 1000
         proposal_id = proposal_ids.next()
-        command = Command(proposal_id, self._cluster_time_ms() + 2 * patience_ms, Barrier())
+        command = Command(proposal_id, self._cluster_time_ms() + 2 * timeout_ms, Barrier())
         self._proposals.submit(
-            proposal_id, encode_command(command), deadline=deadline, settled=self._end
+            proposal_id, encode_command(command), deadline=deadline, settled=self._finish_round
         )
 
-    def _end(self, end: Applied | Refusal) -> None:
+    def _finish_round(self, result: Applied | NodeRefusal) -> None:
         waiters, self._in_flight = self._in_flight, []
         # Not even "uncertain" leaves a doubt here: nothing was to be written.
-        result = (
-            Refusal(Reason.UNAVAILABLE, "No read index: no majority answered in time.")
-            if isinstance(end, Refusal) and end.reason is Reason.UNCERTAIN
-            else end
-            if isinstance(end, Refusal)
-            else end.index
+        answer = (
+            NodeRefusal(Reason.UNAVAILABLE, "No read index: no majority answered in time.")
+            if isinstance(result, NodeRefusal) and result.reason is Reason.UNCERTAIN
+            else result
+            if isinstance(result, NodeRefusal)
+            else result.index
         )
         if self._queued:
-            self._begin()
+            self._begin_round()
         for refreshed in waiters:
-            refreshed(result)
-
-
-Reads = FreshReads  # Its name in earlier releases.
+            refreshed(answer)

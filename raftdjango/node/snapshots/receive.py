@@ -30,7 +30,7 @@ from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.applier.database import remove_database
 from raftdjango.applier.restoring import copy_into
 from raftdjango.entries import LEVEL, member_name
-from raftdjango.node.bootstrap.decisions import NO_MEMBER, forming_digest, removed, sorted_nodes
+from raftdjango.node.bootstrap.decisions import NO_MEMBER, configured_identity, removed
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.free_space import is_full, shortage
@@ -38,9 +38,9 @@ from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.startup_checks import forget_shown
 from raftdjango.node.transport.calls import Caller, CallRefused, Peer
-from raftdjango.node.transport.signing import PeerIdentity, SignatureRefused, Signer
+from raftdjango.node.transport.signing import SignatureRefused, Signer
 from raftdjango.node.transport.transport import copy_path, members_path
-from raftdjango.node.verify.divergence_marker import database_replaced
+from raftdjango.node.verify.divergence_marker import mark_replaced
 from raftdjango.node.versions import differences, versions
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
 
@@ -55,21 +55,21 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 ASK_AGAIN_S = 0.5
 """While a peer is making its copy, and between rounds in which no peer had one."""
 PROGRESS_S = 5.0
 LOCK_WAIT_S = 2.0
 """For the write lock, beyond the time that workers have to give way."""
-PATIENCE_S = 15.0
+PEER_TIMEOUT_S = 15.0
 """After so long without a piece another peer is asked: one that is frozen takes its time to fail."""
 
 
-class Useless(Exception):
+class UnusableSnapshot(Exception):
     """This peer gives no copy that would do; says why."""
 
 
-class Taking:
+class SnapshotReceiver:
     """One group's.  `fetch` and `install` are for a thread; `stop` ends `fetch` soon."""
 
     def __init__(
@@ -100,11 +100,9 @@ class Taking:
             if node_id != settings.node_id
         ]
         self._signer = Signer(group, settings.node_id, settings.secret, settings.secret_fallbacks)
-        self._sender = PeerIdentity(
-            settings.node_id,
-            cluster=self._identity.cluster_id,
-            forming=forming_digest(group, sorted_nodes(settings.nodes)),
-            incarnation=self._identity.incarnation,
+        identity = self._identity
+        self._sender = configured_identity(
+            group, settings.node_id, settings.nodes, identity.incarnation, identity.cluster_id
         )
         self._meta: SnapshotMeta | None = None
         """Of the copy that is here."""
@@ -130,13 +128,13 @@ class Taking:
                 "first nodes without --join.",
                 ", ".join(peer.node_id for peer in self._peers),
             )
-        told: dict[Peer, str] = {}
-        while not self._stop.wait(ASK_AGAIN_S if told else 0):
+        logged: dict[Peer, str] = {}
+        while not self._stop.wait(ASK_AGAIN_S if logged else 0):
             for peer in self._peers:
                 try:
                     self._meta = self._fetch(peer)
                 except (
-                    Useless,
+                    UnusableSnapshot,
                     CallRefused,
                     SignatureRefused,
                     Malformed,
@@ -146,8 +144,8 @@ class Taking:
                         raise StartRefused(removed(self._sender.node_id)) from error
                     if self._join is not None and self._join.if_expected:
                         continue
-                    if told.get(peer) != str(error):
-                        told[peer] = str(error)
+                    if logged.get(peer) != str(error):
+                        logged[peer] = str(error)
                         what = "a copy of the database" if self._join is None else "a place"
                         logger.warning(
                             "%s does not give this machine %s: %s", peer.node_id, what, error
@@ -168,7 +166,7 @@ class Taking:
             and refusal.applied_index >= self._index_min
         )
 
-    def install(self, shown: int = 0) -> None:
+    def install(self, applied_index: int = 0) -> None:
         """Put the copy that is here in the place of the database; neither may be in use by this process.
 
         `shown`: the last entry that this node has applied.  Harmless when called again, also after a failure,
@@ -179,10 +177,10 @@ class Taking:
         with closing(WriteAheadLog.open(self._group_dir / "log")) as log:
             align(log, self._meta)
             # No further than `shown`: later entries may never be committed.
-            last = min(shown, log.last_index)
+            last = min(applied_index, log.last_index)
             if self._meta is not None and self._meta.index < last:
                 self.is_too_old = not (
-                    log.first_index <= self._meta.index + 1 and self._bring_forward(log, last)
+                    log.first_index <= self._meta.index + 1 and self._catch_up(log, last)
                 )
         if self.is_too_old:
             remove_database(self._path)
@@ -192,10 +190,10 @@ class Taking:
         with closing(source), closing(open_database(self._database)) as target:
             # Durably: the log lacks these entries, and a peer may need this node's vote to give them again.
             copy_into(target, source, partial(applier_waits, self._group_dir), self._lock_wait_s)
-        database_replaced(self._group_dir)
+        mark_replaced(self._group_dir)
         remove_database(self._path)
 
-    def _bring_forward(self, log: WriteAheadLog, last: int) -> bool:
+    def _catch_up(self, log: WriteAheadLog, last: int) -> bool:
         """Apply to the copy what this node has applied while it came; False if that fails, as a restore does."""
         with closing(open_database(self._path)) as copy:
             try:
@@ -212,23 +210,23 @@ class Taking:
     def _fetch(self, peer: Peer) -> SnapshotMeta | None:
         """Bring a peer's copy to the path, durable or not; None: told to stop."""
         if self._join is not None:
-            self._be_let_in(peer, self._join)
-        caller = Caller(ANSWER_S, peer, self._signer)
+            self._request_membership(peer, self._join)
+        caller = Caller(RESPONSE_TIMEOUT_S, peer, self._signer)
         try:
             while not (head := self._ask(caller, CopyPart(index_min=self._index_min))).name:
                 if self._stop.wait(ASK_AGAIN_S):
                     return None
-            if not self._wait_for_room(head.size):
+            if not self._wait_for_space(head.size):
                 return None
             meta = decode_snapshot_meta(head.meta)
             began = time.monotonic()
-            if not self._bring(caller, head):
+            if not self._download(caller, head):
                 return None
         except OSError as error:
             if not is_full(error, self._group_dir):
                 raise
             # The next attempt begins by waiting for room.
-            raise Useless("this machine's disk is full") from error
+            raise UnusableSnapshot("this machine's disk is full") from error
         finally:
             caller.stop()
         logger.info(
@@ -240,49 +238,49 @@ class Taking:
         )
         return meta
 
-    def _bring(self, caller: Caller, head: CopyPart) -> bool:
+    def _download(self, caller: Caller, head: CopyPart) -> bool:
         """Write the pieces of a copy to the path; False: told to stop."""
-        digest, offset, told = hashlib.sha256(), 0, time.monotonic()
+        digest, offset, logged_at = hashlib.sha256(), 0, time.monotonic()
         with self._path.open("wb") as file:
             while offset < head.size:
                 part = self._ask(caller, CopyPart(name=head.name, offset=offset))
                 if self._stop.is_set():
                     return False
                 if not part.data:
-                    raise Useless("it ends too early")
+                    raise UnusableSnapshot("it ends too early")
                 file.write(part.data)
                 os.fsync(file.fileno())  # Piece by piece: other groups' logs use this disk.
                 digest.update(part.data)
                 offset += len(part.data)
-                if time.monotonic() - told > PROGRESS_S:
-                    told = time.monotonic()
+                if time.monotonic() - logged_at > PROGRESS_S:
+                    logged_at = time.monotonic()
                     logger.info(
                         "%d of %d MiB of the database are here", offset >> 20, head.size >> 20
                     )
         if digest.digest() != head.digest:
-            raise Useless("it was damaged on its way")
+            raise UnusableSnapshot("it was damaged on its way")
         return True
 
-    def _wait_for_room(self, size: int) -> bool:
+    def _wait_for_space(self, size: int) -> bool:
         """Until a copy of this size fits, and once more on its way into the database; False: told to stop."""
         remove_database(self._path)
         folders = self._group_dir, self._database.resolve().parent
-        told = False
+        has_warned = False
         while why := shortage(folders, 2 * size, 1):
-            if not told:
-                told = True
+            if not has_warned:
+                has_warned = True
                 logger.warning("A copy of %d MiB has to wait for room: %s", size >> 20, why)
             if self._stop.wait(ASK_AGAIN_S):
                 return False
         return True
 
-    def _be_let_in(self, peer: Peer, join: Join) -> None:
+    def _request_membership(self, peer: Peer, join: Join) -> None:
         """Become a member by way of this peer; remembered, so that it is asked once."""
         join.versions.update(versions())
         join.level = LEVEL
         path = members_path(self._identity.group)
         asked = Peer(peer.node_id, [peer.url], path, ca_file=peer.ca_file)
-        caller = Caller(ANSWER_S, asked, self._signer)
+        caller = Caller(RESPONSE_TIMEOUT_S, asked, self._signer)
         try:
             reply = caller.post(Batch(join=join).SerializeToString(), self._sender)
         except requests.RequestException as error:
@@ -290,7 +288,7 @@ class Taking:
         finally:
             caller.stop()
         if reply.join is None or not reply.sender.cluster:
-            raise Useless("its answer is none")
+            raise UnusableSnapshot("its answer is none")
         self._identity = with_cluster(self._identity, reply.sender.cluster)
         write_identity(self._group_dir, self._identity)
         self._sender = replace(self._sender, cluster=reply.sender.cluster)
@@ -302,7 +300,7 @@ class Taking:
     def _ask(self, caller: Caller, wanted: CopyPart) -> CopyPart:
         """One piece; a connection that breaks is tried again, from where it was."""
         request = Batch(copy=wanted).SerializeToString()
-        give_up_at = time.monotonic() + PATIENCE_S
+        give_up_at = time.monotonic() + PEER_TIMEOUT_S
         while True:
             try:
                 reply = caller.post(request, self._sender)
@@ -312,9 +310,9 @@ class Taking:
                     raise ConnectionError(f"it does not answer ({type(error).__name__})") from error
                 continue
             if reply.sender.cluster != self._identity.cluster_id:
-                raise Useless("it belongs to another cluster")
+                raise UnusableSnapshot("it belongs to another cluster")
             if reply.copy is None:
-                raise Useless("its answer is none")
+                raise UnusableSnapshot("its answer is none")
             if reply.copy.refusal:
-                raise Useless(reply.copy.refusal)
+                raise UnusableSnapshot(reply.copy.refusal)
             return reply.copy

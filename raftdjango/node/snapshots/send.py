@@ -6,6 +6,7 @@ go on meanwhile.  It is kept open under no name, so that nothing of it outlives 
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
 import os
@@ -19,22 +20,23 @@ from raftcore.codec import encode_snapshot_meta
 from raftdjango.applier import copy_database, open_database
 from raftdjango.node.free_space import shortage
 from raftdjango.node.limits import COPY_IDLE_S, COPY_PIECE_BYTES, LOG_KEPT_BYTES
-from raftdjango.node.snapshots.uploaded import GivenFiles
 from raftdjango.system_tables.schema import read_state
 from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from pathlib import Path
 
+    from raftcore import RaftCore
     from raftcore.types import SnapshotMeta
-    from raftdjango.node.verify.compare import Comparing
 
 logger = logging.getLogger("raftdjango.node")
 
+META_TIMEOUT_S = 10.0
+"""How long the copy thread waits for an answer from the event loop."""
+
 
 @dataclass(frozen=True, slots=True)
-class _Copy:
+class _OpenSnapshot:
     name: bytes
     descriptor: int
     size: int
@@ -42,101 +44,84 @@ class _Copy:
     meta: SnapshotMeta
 
 
-class Copies:
+class SnapshotSender:
     """Of one group's database: one at a time, until no member has asked for a while.
 
     `part` is called by several threads, `sweep` on the loop.
     """
 
-    def __init__(
-        self, database: Path, group_dir: Path, meta: Callable[[int], SnapshotMeta | None]
-    ) -> None:
-        """`meta(index)`: what a copy at this index stands for; None where the log has forgotten."""
+    def __init__(self, database: Path, group_dir: Path, core: RaftCore) -> None:
         self._database = database
         self._path = group_dir / "copy.made"
-        self.given = GivenFiles(group_dir / "given", database)
-        self.comparing: Comparing | None = None
-        """Which knows whether this database is worth a copy."""
-        self._meta = meta
+        self._core = core
+        self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._is_making = False
-        self._copy: _Copy | None = None
+        self._snapshot: _OpenSnapshot | None = None
         self._refusal = ""
         """Why the last one could not be made; for the next node that asks."""
         self._asked_at = 0.0
         self._closed = False
-        for left in group_dir.glob("copy.*"):
-            left.unlink()
+        for leftover in group_dir.glob("copy.*"):
+            leftover.unlink()
 
-    def part(self, asked: CopyPart) -> CopyPart:
-        """A piece of the copy named.  Without a name: what the copy is, once it is made.
-
-        What else is asked by the same way goes to those whom it concerns.
-        """
-        if asked.until_ms:
-            return self.given.take(asked)
-        told = self.comparing.answer(asked) if self.comparing is not None else None
-        return self._part(asked) if told is None else told
-
-    def _part(self, asked: CopyPart) -> CopyPart:
+    def part(self, request: CopyPart) -> CopyPart:
+        """x"""
         with self._lock:
             self._asked_at = time.monotonic()
-            copy = self._copy
-            if asked.name:
-                if copy is None or copy.name != asked.name:
+            snapshot = self._snapshot
+            if request.name:
+                if snapshot is None or snapshot.name != request.name:
                     return CopyPart(refusal="it has another copy by now")
-                data = os.pread(copy.descriptor, COPY_PIECE_BYTES, asked.offset)
-                return CopyPart(name=copy.name, offset=asked.offset, data=data)
+                data = os.pread(snapshot.descriptor, COPY_PIECE_BYTES, request.offset)
+                return CopyPart(name=snapshot.name, offset=request.offset, data=data)
             if self._refusal:
                 refusal, self._refusal = self._refusal, ""
                 return CopyPart(refusal=refusal)
-            if copy is not None and copy.meta.index >= asked.index_min:
-                meta = encode_snapshot_meta(copy.meta)
-                return CopyPart(name=copy.name, size=copy.size, digest=copy.digest, meta=meta)
+            if snapshot is not None and snapshot.meta.index >= request.index_min:
+                meta = encode_snapshot_meta(snapshot.meta)
+                return CopyPart(
+                    name=snapshot.name, size=snapshot.size, digest=snapshot.digest, meta=meta
+                )
             if not self._is_making and not self._closed:
                 self._is_making = True
                 threading.Thread(
-                    target=self._make, args=(asked.index_min,), name="raft-copy", daemon=True
+                    target=self._run, args=(request.index_min,), name="raft-copy", daemon=True
                 ).start()
             return CopyPart()
 
-    def sweep(self, time_ms: int) -> None:
-        """Let go of copies that no member needs any more; called now and then.
-
-        `time_ms`: cluster time of the last entry applied.
-        """
-        self.given.sweep(time_ms)
-        if self._copy is not None and time.monotonic() - self._asked_at > COPY_IDLE_S:
+    def sweep(self) -> None:
+        """x"""
+        if self._snapshot is not None and time.monotonic() - self._asked_at > COPY_IDLE_S:
             self._replace(None)
 
     def close(self) -> None:
         """Give no more."""
         self._closed = True
-        self.given.close()
         self._replace(None)
 
-    def _replace(self, copy: _Copy | None) -> None:
+    def _replace(self, snapshot: _OpenSnapshot | None) -> None:
         with self._lock:
-            before, self._copy = self._copy, copy
+            before, self._snapshot = self._snapshot, snapshot
         if before is not None:
             # Freeing a gigabyte takes a second, in which the loop would miss its heartbeats.
             threading.Thread(
                 target=os.close, args=(before.descriptor,), name="raft-copy", daemon=True
             ).start()
 
-    def _make(self, index_min: int) -> None:
+    def _run(self, index_min: int) -> None:
         try:
-            copy = self._made(index_min)
+            snapshot = self._create(index_min)
         except Exception as error:
             logger.warning("A copy of %s for another node failed: %s", self._database, error)
             self._refusal = f"it could not make one ({error})"
         else:
-            self._replace(copy)
+            self._replace(snapshot)
         self._is_making = False
         if self._closed:
             self._replace(None)
 
-    def _made(self, index_min: int) -> _Copy:
+    def _create(self, index_min: int) -> _OpenSnapshot:
         began = time.monotonic()
         # The log needs room meanwhile: what helps another node must not stop this one.
         size = self._database.stat().st_size + LOG_KEPT_BYTES
@@ -157,7 +142,7 @@ class Copies:
             size >> 20,
             time.monotonic() - began,
         )
-        return _Copy(os.urandom(16), descriptor, size, digest.digest(), meta)
+        return _OpenSnapshot(os.urandom(16), descriptor, size, digest.digest(), meta)
 
     def _back_up(self, index_min: int) -> SnapshotMeta:
         """Write the database to the path, as of the index of what is returned."""
@@ -178,3 +163,14 @@ class Copies:
                 raise OSError("the log was compacted just now")
             copy_database(source, self._path, progress=go_on)
         return meta
+
+    def _meta(self, index: int) -> SnapshotMeta | None:
+        """Ask the core, on the event loop, for term and members as of this index.
+
+        Return None if the log is already compacted beyond it.
+        """
+
+        async def ask() -> SnapshotMeta | None:
+            return self._core.snapshot_meta(index)
+
+        return asyncio.run_coroutine_threadsafe(ask(), self._loop).result(META_TIMEOUT_S)

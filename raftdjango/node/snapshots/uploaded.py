@@ -25,7 +25,7 @@ SYNC_BYTES = 64 * 1024 * 1024
 """Synced as they come: all at the end would take longer than an answer may."""
 
 
-class _Arriving:
+class _Upload:
     """The one that is on its way."""
 
     def __init__(self, path: Path, digest: bytes, sender: bytes) -> None:
@@ -45,7 +45,7 @@ class _Arriving:
         if self.size - self._synced >= SYNC_BYTES:
             self._sync()
 
-    def is_whole(self) -> bool:
+    def verify(self) -> bool:
         self._sync()
         self._file.close()
         return self._sum.digest() == self.digest
@@ -66,17 +66,17 @@ class GivenFiles:
         self._folder = folder
         self._database = database
         self._lock = threading.Lock()
-        self._arriving: _Arriving | None = None
-        for left in folder.glob("*.part"):
-            left.unlink()
+        self._upload: _Upload | None = None
+        for leftover in folder.glob("*.part"):
+            leftover.unlink()
 
-    def take(self, asked: CopyPart) -> CopyPart:
+    def receive(self, request: CopyPart) -> CopyPart:
         """A piece of a file; the answer says how much of it is here, or why it cannot be taken."""
         with self._lock:
             try:
-                return CopyPart(offset=self._take(asked))
+                return CopyPart(offset=self._receive(request))
             except OSError as error:
-                if self._arriving is not None and self._arriving.digest == asked.digest:
+                if self._upload is not None and self._upload.digest == request.digest:
                     self._drop()
                 return CopyPart(refusal=str(error))
 
@@ -89,8 +89,8 @@ class GivenFiles:
         for path in self._folder.glob("*.sqlite3"):
             if int(path.name.split(".")[1]) < time_ms:
                 remove_database(path)
-        arriving = self._arriving
-        if arriving is not None and time.monotonic() - arriving.heard_at > COPY_IDLE_S:
+        upload = self._upload
+        if upload is not None and time.monotonic() - upload.heard_at > COPY_IDLE_S:
             with self._lock:
                 self._drop()
 
@@ -99,40 +99,40 @@ class GivenFiles:
         with self._lock:
             self._drop()
 
-    def _take(self, asked: CopyPart) -> int:
-        if self.find(asked.digest) is not None:
-            return asked.size
-        arriving = self._arriving
-        if arriving is None or arriving.digest != asked.digest:
-            arriving = self._begin(asked)
-        arriving.heard_at = time.monotonic()
-        if asked.data and asked.offset == arriving.size:
-            arriving.add(asked.data)
-            if arriving.size >= asked.size:
-                self._finish(arriving, asked.until_ms)
-        return arriving.size
+    def _receive(self, request: CopyPart) -> int:
+        if self.find(request.digest) is not None:
+            return request.size
+        upload = self._upload
+        if upload is None or upload.digest != request.digest:
+            upload = self._begin(request)
+        upload.heard_at = time.monotonic()
+        if request.data and request.offset == upload.size:
+            upload.add(request.data)
+            if upload.size >= request.size:
+                self._finish(upload, request.until_ms)
+        return upload.size
 
-    def _begin(self, asked: CopyPart) -> _Arriving:
-        if self._arriving is not None and self._arriving.sender != asked.name:
+    def _begin(self, request: CopyPart) -> _Upload:
+        if self._upload is not None and self._upload.sender != request.name:
             raise OSError("another file is on its way there; wait until that is over")
         self._drop()  # Each machine sends one at a time: what came before was given up.
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        if why := no_room(self._folder, self._database, asked.size):
+        if why := no_room(self._folder, self._database, request.size):
             raise OSError(why)
-        path = self._folder / f"{asked.digest.hex()}.part"
-        self._arriving = _Arriving(path, asked.digest, asked.name)
-        return self._arriving
+        path = self._folder / f"{request.digest.hex()}.part"
+        self._upload = _Upload(path, request.digest, request.name)
+        return self._upload
 
-    def _finish(self, arriving: _Arriving, until_ms: int) -> None:
-        if not arriving.is_whole():
+    def _finish(self, upload: _Upload, until_ms: int) -> None:
+        if not upload.verify():
             raise OSError("it was damaged on its way")
-        keep(arriving.path, arriving.digest, until_ms)
-        self._arriving = None
+        keep(upload.path, upload.digest, until_ms)
+        self._upload = None
 
     def _drop(self) -> None:
-        if self._arriving is not None:
-            self._arriving.drop()
-            self._arriving = None
+        if self._upload is not None:
+            self._upload.drop()
+            self._upload = None
 
 
 def no_room(folder: Path, database: Path, size: int) -> str:

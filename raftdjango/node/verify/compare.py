@@ -25,7 +25,12 @@ from raftcore.types import Role
 from raftdjango.applier import open_database
 from raftdjango.entries import RESTORE_LEVEL, Compare
 from raftdjango.node.transport.copy_client import Line, Lines
-from raftdjango.node.verify.divergence_marker import COPIES_MAX, Doubt, read_doubt, write_doubt
+from raftdjango.node.verify.divergence_marker import (
+    COPIES_MAX,
+    DivergenceMarker,
+    read_marker,
+    write_marker,
+)
 from raftdjango.sql.digests import tables_digest, user_tables
 from raftdjango.system_tables.schema import own_tables
 from raftdjango.wire.peer_pb2 import CopyPart
@@ -34,8 +39,9 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable, Mapping, Sequence
 
-    from raftdjango.node.group import Group
+    from raftdjango.node.proposals.pending import Proposals
     from raftdjango.node.startup import OpenedGroup
+    from raftdjango.node.state import GroupState
 
     Digests = Mapping[str, str]
 
@@ -44,38 +50,53 @@ logger = logging.getLogger("raftdjango.node")
 BY_HAND = "have it take another's copy: manage.py raftctl resync, on that machine"
 SCHEMA = "(schema)"
 """Takes the place of a table's name for what is declared."""
-KNOWN_MAX = 4
+KEPT_MAX = 4
 """Comparisons whose digests are kept for others to ask."""
 AT_ONCE_MAX = 2
 """Each holds a read transaction, which keeps SQLite's write-ahead log from beginning anew."""
-LOOK_S = 0.5
-AGAIN_S = 900.0
-SOON_S = 10.0
+POLL_S = 0.5
+RETRY_S = 900.0
+RETRY_SOON_S = 10.0
 """When the other program has written since."""
 HOUR_MS = 3_600_000
-OTHERS_S = 600.0
+PEER_TIMEOUT_S = 600.0
 """For the others' digests, which may take them as long as it took this node."""
 
 
-class Comparing:
+class Verifier:
     """One group's."""
 
-    def __init__(self, group: Group, opened: OpenedGroup) -> None:
-        self._group = group
+    def __init__(
+        self,
+        state: GroupState,
+        opened: OpenedGroup,
+        proposals: Proposals,
+        *,
+        leave_service: Callable[[str], None],
+        fetch_snapshot: Callable[[], None],
+        reopen: Callable[[], None],
+    ) -> None:
+        """`leave_service(why)` has the group refuse requests until `reopen` or `fetch_snapshot` ends."""
+        self._state = state
+        self._forming = opened.forming
+        self._proposals = proposals
+        self._refuse_requests = leave_service
+        self._fetch_snapshot = fetch_snapshot
+        self._reopen = reopen
         self._opened = opened
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
-        self._known: dict[int, Digests | None] = {}
+        self._digests: dict[int, Digests | None] = {}
         """By entry; None: being made."""
         self._stop = threading.Event()
-        self._doubt = read_doubt(opened.group_dir)
-        self._written_behind = 0
+        self._marker = read_marker(opened.group_dir)
+        self._foreign_write_after = 0
         """The last entry before another program wrote: a comparison as of an earlier one says nothing."""
         self.differs = ""
         """Why this node is out of service."""
         self.equal_at = 0
         """The last entry at which the database was as the others'."""
-        self._takes_copy = False
+        self._is_resyncing = False
         self._failed = 0, ""
         """The index of the last comparison that failed, and why."""
         self._timer: asyncio.TimerHandle | None = None
@@ -85,9 +106,9 @@ class Comparing:
 
     def start(self) -> None:
         """Go on from what was known before a restart."""
-        if self._doubt.differs:
+        if self._marker.differs:
             self._leave_service()
-        self._propose()
+        self._compare_if_suspect()
 
     def stop(self) -> None:
         """Begin nothing more."""
@@ -96,68 +117,68 @@ class Comparing:
     def tick(self, cluster_time_ms: int) -> None:
         """Have all compare when it is time; the leader's work, and every node knows when it was done."""
         before, self._period = self._period, self._period_at(cluster_time_ms)
-        if self._period > before and self._group.role is Role.LEADER and self._others():
-            self._have_all_compare()
+        if self._period > before and self._state.role is Role.LEADER and self._others():
+            self._propose_comparison()
 
-    def answer(self, asked: CopyPart) -> CopyPart | None:
+    def answer(self, request: CopyPart) -> CopyPart | None:
         """What to tell another node or an operator; None: it may have a copy of this database."""
-        if asked.compared:
-            return self._told(asked.compared)
-        if asked.resync:
-            return self._take_copy()
+        if request.compared:
+            return self._answer_digests(request.compared)
+        if request.resync:
+            return self._answer_resync()
         why = self.differs
-        if self._doubt.is_suspect:
+        if self._marker.is_suspect:
             why = why or "another program has written to its database, which is being compared"
         return CopyPart(refusal=why) if why else None
 
-    def _told(self, index: int) -> CopyPart:
+    def _answer_digests(self, index: int) -> CopyPart:
         """The digests as of this entry; without data while they are made."""
-        if self._group.forming.is_left_out:
+        if self._forming.is_left_out:
             return CopyPart(refusal="it waits to be let into the cluster")
         with self._lock:
             if index == self._failed[0]:
                 return CopyPart(refusal=f"its comparison failed: {self._failed[1]}")
-            if index not in self._known and (fault := self._group.applier_fault):
+            if index not in self._digests and (fault := self._state.applier_fault):
                 return CopyPart(refusal=f"it has stopped applying: {fault}")
-            if index not in self._known and index >= self._opened.applier.state.applied_index:
+            if index not in self._digests and index >= self._opened.applier.state.applied_index:
                 return CopyPart()  # It comes to that.
-            if index not in self._known:
+            if index not in self._digests:
                 return CopyPart(refusal=f"it has made no comparison at entry {index}")
-            digests = self._known[index]
+            digests = self._digests[index]
         return CopyPart(data=b"" if digests is None else json.dumps(digests).encode())
 
-    def _take_copy(self) -> CopyPart:
-        if not self._group.cluster_id:
+    def _answer_resync(self) -> CopyPart:
+        if not self._state.cluster_id:
             # Its copy comes with its place, and it must not wait for another one.
             return CopyPart(refusal="it is in no cluster yet")
         if not self._others():
             return CopyPart(refusal="there is no other member to take a copy from")
-        self._tell(self.resync)
+        self._call_on_loop(self.resync)
         return CopyPart()
 
-    def _tell(self, call: Callable[..., None], *arguments: object) -> None:
+    def _call_on_loop(self, call: Callable[..., None], *arguments: object) -> None:
         with suppress(RuntimeError):  # The loop is closed: the node has stopped without waiting.
             self._loop.call_soon_threadsafe(call, *arguments)
 
     @property
     def is_suspect(self) -> bool:
         """Whether another program has written to the database, and no comparison has told yet what it changed."""
-        return self._doubt.is_suspect
+        return self._marker.is_suspect
 
     # -- in the thread that applies ----------------------------------------------------------------
 
     def _on_foreign_write(self) -> None:
-        self._tell(self._suspect, self._opened.applier.state.applied_index)
+        self._call_on_loop(self._mark_suspect, self._opened.applier.state.applied_index)
 
     def _begin(self, index: int) -> None:
         """The database shows just this entry until this returns."""
         with self._lock:
-            busy = sum(digests is None for digests in self._known.values())
+            busy = sum(digests is None for digests in self._digests.values())
             if busy >= AT_ONCE_MAX or self._stop.is_set():
                 return
-            self._known[index] = None
-            while len(self._known) > KNOWN_MAX:
-                del self._known[min(self._known)]
+            self._digests[index] = None
+            while len(self._digests) > KEPT_MAX:
+                del self._digests[min(self._digests)]
         connection = open_database(self._opened.database, for_applier=False)
         connection.execute("BEGIN")
         connection.execute("SELECT 1 FROM main.sqlite_master").fetchall()
@@ -172,17 +193,17 @@ class Comparing:
             with closing(connection):
                 mine = digests_of(connection, self._pause)
             with self._lock:
-                self._known[index] = mine
+                self._digests[index] = mine
             different = self._compare(index, mine)
         except Exception as error:
             with self._lock:
-                self._known.pop(index, None)
+                self._digests.pop(index, None)
                 self._failed = index, str(error)
             if not self._stop.is_set():
                 logger.warning("A comparison of %s failed: %s", self._opened.database, error)
             return
         if different is not None and not self._stop.is_set():
-            self._tell(self._on_compared, index, different)
+            self._call_on_loop(self._on_compared, index, different)
 
     def _pause(self) -> None:
         """Leave the processor to the workers: a comparison is in no hurry."""
@@ -191,30 +212,30 @@ class Comparing:
 
     def _compare(self, index: int, mine: Digests) -> list[str] | None:
         """Tables in which this node differs from most; None: the digests do not tell."""
-        lines = Lines(self._opened.settings, self._group.name)
-        said: list[Digests] = []
+        lines = Lines(self._opened.settings, self._state.name)
+        theirs: list[Digests] = []
         if not (others := self._others()):
             return []  # What a cluster's only node has is right.
         for name, address in others:
             try:
                 with closing(lines.to(name, address)) as line:
-                    said.append(ask_digests(line, index, self._stop.wait))
+                    theirs.append(ask_digests(line, index, self._stop.wait))
             except OSError as error:
                 logger.info("%s does not take part in a comparison: %s", name, error)
-        odd = odd_tables(mine, said, suspect=self._doubt.is_suspect)
-        if not odd and (unsure := odd_tables(mine, said, suspect=True)):
+        odd = odd_tables(mine, theirs, suspect=self._marker.is_suspect)
+        if not odd and (unsure := odd_tables(mine, theirs, suspect=True)):
             logger.critical(
                 "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells which is right. On a "
                 "machine whose database is wrong: manage.py raftctl resync.",
-                self._group.name,
+                self._state.name,
                 index,
                 ", ".join(unsure),
             )
             return None
-        return odd if said else None
+        return odd if theirs else None
 
     def _others(self) -> list[tuple[str, Sequence[str]]]:
-        forming = self._group.forming
+        forming = self._forming
         me = self._opened.settings.node_id
         return [(name, forming.addresses(name)) for name in sorted(forming.members) if name != me]
 
@@ -223,92 +244,92 @@ class Comparing:
     def _period_at(self, cluster_time_ms: int) -> int:
         """Which of the times between two comparisons that is; several databases do not begin at once."""
         every_ms = int(self._opened.settings.verify_hours * HOUR_MS)
-        shift_ms = zlib.crc32(self._group.name.encode()) % max(every_ms, 1)
+        shift_ms = zlib.crc32(self._state.name.encode()) % max(every_ms, 1)
         return (cluster_time_ms + shift_ms) // every_ms if every_ms else 0
 
-    def _have_all_compare(self) -> bool:
+    def _propose_comparison(self) -> bool:
         """False: not all members' releases can yet."""
-        if self._group.level < RESTORE_LEVEL:
+        if self._state.level < RESTORE_LEVEL:
             return False
-        self._group.proposals.submit_own(Compare())
+        self._proposals.submit_own(Compare())
         return True
 
-    def _remember(self, doubt: Doubt) -> None:
-        if doubt != self._doubt:
-            self._doubt = doubt
+    def _save_marker(self, marker: DivergenceMarker) -> None:
+        if marker != self._marker:
+            self._marker = marker
             # Rare enough for the loop to wait for the disk.
-            write_doubt(self._opened.group_dir, doubt)
+            write_marker(self._opened.group_dir, marker)
 
-    def _suspect(self, applied_index: int) -> None:
-        group, database = self._group, self._opened.database
-        self._written_behind = applied_index
-        if self._doubt.is_suspect or self.differs:
+    def _mark_suspect(self, applied_index: int) -> None:
+        state, database = self._state, self._opened.database
+        self._foreign_write_after = applied_index
+        if self._marker.is_suspect or self.differs:
             return
         logger.warning(
             "Group %s: another program has written to %s. Only Django may do that: what it changed is not on the "
             "other nodes. The database is compared with theirs.",
-            group.name,
+            state.name,
             database,
         )
         if self._others():
-            self._remember(replace(self._doubt, is_suspect=True))
-            self._propose()
+            self._save_marker(replace(self._marker, is_suspect=True))
+            self._compare_if_suspect()
 
-    def _propose(self) -> None:
+    def _compare_if_suspect(self) -> None:
         """Have all compare; again later, as long as nothing has come of it."""
-        if self._doubt.is_suspect and not self._stop.is_set():
-            self._propose_in(AGAIN_S if self._have_all_compare() else SOON_S)
+        if self._marker.is_suspect and not self._stop.is_set():
+            self._retry_in(RETRY_S if self._propose_comparison() else RETRY_SOON_S)
 
-    def _propose_in(self, delay_s: float) -> None:
+    def _retry_in(self, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(delay_s, self._propose)
+        self._timer = self._loop.call_later(delay_s, self._compare_if_suspect)
 
     def _on_compared(self, index: int, different: list[str]) -> None:
-        group, doubt = self._group, self._doubt
-        if self._takes_copy:
+        state, marker = self._state, self._marker
+        if self._is_resyncing:
             return
         if different:
             differs = f"its database differs from the other nodes' in {', '.join(different)}"
-            copied_at = doubt.copied_at
-            if self._opened.settings.auto_resync and not doubt.differs:
+            copied_at = marker.copied_at
+            if self._opened.settings.auto_resync and not marker.differs:
                 # One copy, however often this node is stopped before it is here.
-                copied_at = (*doubt.copies(now_ms := group.cluster_time_ms()), now_ms)
+                copied_at = (*marker.recent_copies(now_ms := state.cluster_time_ms()), now_ms)
             # One that was found wrong is not suspected any more.
-            self._remember(Doubt(differs=differs, copied_at=copied_at))
+            self._save_marker(DivergenceMarker(differs=differs, copied_at=copied_at))
             self._leave_service()
-        elif index > self._written_behind:
+        elif index > self._foreign_write_after:
             self.equal_at = index
-            logger.info("Group %s: at entry %d the database is as the others'", group.name, index)
-            self._remember(replace(doubt, is_suspect=False, differs=""))
-            if doubt.differs:  # A restore has made them equal.
-                group.open_anew()
+            logger.info("Group %s: at entry %d the database is as the others'", state.name, index)
+            self._save_marker(replace(marker, is_suspect=False, differs=""))
+            if marker.differs:  # A restore has made them equal.
+                self._reopen()
         else:
-            self._propose_in(SOON_S)
+            self._retry_in(RETRY_SOON_S)
 
     def _leave_service(self) -> None:
         """Until the database is another's copy: fetched now, or when an operator says so."""
-        group, doubt = self._group, self._doubt
+        state, marker = self._state, self._marker
         if not self._opened.settings.auto_resync:
-            self.differs = f"{doubt.differs}; {BY_HAND}"
-        elif len(doubt.copies(group.cluster_time_ms())) > COPIES_MAX:
+            self.differs = f"{marker.differs}; {BY_HAND}"
+        elif len(marker.recent_copies(state.cluster_time_ms())) > COPIES_MAX:
             self.differs = (
-                f"{doubt.differs}, again after {COPIES_MAX} copies of another's within a day: find the program that "
+                f"{marker.differs}, again after {COPIES_MAX} copies of another's within a day: find the program that "
                 f"writes to it, or replace the disk; then {BY_HAND}"
             )
         else:
-            self.differs = f"{doubt.differs}; it takes another's copy"
-            self._take()
-        group.leave_service(self.differs)
+            self.differs = f"{marker.differs}; it takes another's copy"
+            self._begin_resync()
+        self._refuse_requests(self.differs)
 
     def resync(self) -> None:
         """Take another member's copy, and be not ready until it is here."""
         self.differs = "it takes a copy of another node's database"
-        self._take()
+        self._begin_resync()
 
-    def _take(self) -> None:
-        self._takes_copy = True
-        self._group.take_copy()
+    def _begin_resync(self) -> None:
+        self._is_resyncing = True
+        self._fetch_snapshot()
 
 
 def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Digests:
@@ -326,23 +347,23 @@ def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Dig
 
 def ask_digests(line: Line, index: int, wait: Callable[[float], object]) -> Digests:
     """What a node says, once it has made them; `OSError` where it does not."""
-    give_up_at = time.monotonic() + OTHERS_S
+    give_up_at = time.monotonic() + PEER_TIMEOUT_S
     while not (data := line.ask(CopyPart(compared=index)).data):
-        if wait(LOOK_S) or time.monotonic() > give_up_at:
+        if wait(POLL_S) or time.monotonic() > give_up_at:
             raise OSError("it takes too long")
     digests: Digests = json.loads(data)
     return digests
 
 
-def odd_tables(mine: Digests, said: Sequence[Digests], *, suspect: bool) -> list[str]:
+def odd_tables(mine: Digests, theirs: Sequence[Digests], *, suspect: bool) -> list[str]:
     """Tables in which this node is not of the majority.
 
     Where there is none, because one other node has answered, the node to which another program wrote is the
     one that is wrong.
     """
     odd = []
-    for name in sorted({*mine, *(name for each in said for name in each)}):
-        votes = Counter([mine.get(name), *(each.get(name) for each in said)])
+    for name in sorted({*mine, *(name for each in theirs for name in each)}):
+        votes = Counter([mine.get(name), *(each.get(name) for each in theirs)])
         own = votes[mine.get(name)]
         most = max(votes.values())
         if own < most or (len(votes) > 1 and own * 2 <= votes.total() and suspect):

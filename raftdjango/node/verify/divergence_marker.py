@@ -23,7 +23,7 @@ DAY_MS = 24 * 3600 * 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
+class DivergenceMarker:
     """Of one group's database."""
 
     is_suspect: bool = False
@@ -33,39 +33,39 @@ class Doubt:
     copied_at: tuple[int, ...] = ()
     """Cluster times at which the node took copies by itself."""
 
-    def copies(self, now_ms: int) -> tuple[int, ...]:
+    def recent_copies(self, now_ms: int) -> tuple[int, ...]:
         """Those of the last day."""
         return tuple(at for at in self.copied_at if now_ms - at < DAY_MS)
 
 
-def read_doubt(group_dir: Path) -> Doubt:
+def read_marker(group_dir: Path) -> DivergenceMarker:
     """As it was written last."""
     path = group_dir / FILE
     try:
         found = json.loads(path.read_text(encoding="utf-8"))
         copied_at = tuple(map(int, found["copied_at"]))
-        return Doubt(bool(found["is_suspect"]), str(found["differs"]), copied_at)
+        return DivergenceMarker(bool(found["is_suspect"]), str(found["differs"]), copied_at)
     except FileNotFoundError:
-        return Doubt()
+        return DivergenceMarker()
     except (ValueError, KeyError, TypeError) as error:
         logger.warning("%s cannot be read (%s), so the database is compared again.", path, error)
-        return Doubt(is_suspect=True)
+        return DivergenceMarker(is_suspect=True)
 
 
-def write_doubt(group_dir: Path, doubt: Doubt) -> None:
+def write_marker(group_dir: Path, marker: DivergenceMarker) -> None:
     """Replace the file as a whole, durably."""
     path = group_dir / FILE
     temporary = path.with_suffix(".new")
     with temporary.open("w", encoding="utf-8") as file:
-        json.dump(asdict(doubt), file)
+        json.dump(asdict(marker), file)
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)
     sync_folder(group_dir)
 
 
-def database_replaced(group_dir: Path) -> None:
+def mark_replaced(group_dir: Path) -> None:
     """Another member's copy is in its place: that one serves, and is compared, since it may be wrong too."""
-    doubt = read_doubt(group_dir)
-    if doubt.differs:
-        write_doubt(group_dir, replace(doubt, is_suspect=True, differs=""))
+    marker = read_marker(group_dir)
+    if marker.differs:
+        write_marker(group_dir, replace(marker, is_suspect=True, differs=""))

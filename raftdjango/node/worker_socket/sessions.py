@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import VerdictKind, encode_verdict
 from raftdjango.node.limits import CHANNEL_REQUESTS_MAX
-from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire import worker_pb2
 
 if TYPE_CHECKING:
@@ -23,56 +23,47 @@ if TYPE_CHECKING:
     from raftdjango.node.legacy_workers import Leases
     from raftdjango.node.proposals.pending import Proposals
     from raftdjango.node.raft.group_commit import GroupCommit
-    from raftdjango.node.raft.reads import FreshReads
+    from raftdjango.node.raft.reads import IndexReads
+    from raftdjango.node.state import GroupState
     from raftdjango.node.worker_socket.frames import Taken
     from raftdjango.node.worker_socket.server import Connection
     from raftdjango.write_lock.node import Locks
 
-CHANNEL_VERSION = 1
+PROTOCOL_VERSION = 1
 WAIT_S_MAX = 3600.0
 """Longest wait that a worker can ask for."""
-
-
-class Served(Protocol):
-    """The group, as its workers see it."""
-
-    name: str
-    node_id: str
-    database: Path
-    command_bytes_max: int
-    has_caught_up: bool
-    group_commit: GroupCommit
-    proposals: Proposals
-    leases: Leases
-    locks: Locks
-    winners: Winners
-
-    @property
-    def reads(self) -> FreshReads: ...
-
-    @property
-    def cluster_id(self) -> bytes: ...
-
-    @property
-    def applied_index(self) -> int: ...
-
-    def now(self) -> float: ...
-
-    @property
-    def level(self) -> int: ...
-
-    def cluster_time_ms(self) -> int: ...
-
-    def status(self) -> dict[str, Any]: ...
 
 
 class WorkerSession:
     """The requests of one connection."""
 
-    def __init__(self, group: Served, connection: Connection) -> None:
-        self._group = group
+    def __init__(
+        self,
+        connection: Connection,
+        *,
+        state: GroupState,
+        database: Path,
+        command_bytes_max: int,
+        group_commit: GroupCommit,
+        proposals: Proposals,
+        locks: Locks,
+        reads: IndexReads,
+        leases: Leases,
+        winners: Winners,
+        status: Callable[[], dict[str, Any]],
+    ) -> None:
+        self._state = state
+        self._database = database
+        self._command_bytes_max = command_bytes_max
+        self._group_commit = group_commit
+        self._proposals = proposals
+        self._locks = locks
+        self._reads = reads
+        self._leases = leases
+        self._winners = winners
+        self._status = status
         self._connection: Connection | None = connection
-        self._welcome = False
+        self._is_greeted = False
         self._unanswered = 0
         self._locking: set[bytes] = set()
         """The transactions of this worker that have locks or wait for some: these end with it."""
@@ -87,7 +78,7 @@ class WorkerSession:
             self._hello(request.sequence, request.hello)
             return
         handler = self._HANDLERS.get(body or "")
-        if handler is None or not self._welcome:
+        if handler is None or not self._is_greeted:
             connection.malformed(request.sequence, "expected a hello first, then requests")
         elif self._unanswered >= CHANNEL_REQUESTS_MAX:
             connection.refuse(
@@ -96,48 +87,48 @@ class WorkerSession:
         else:
             self._unanswered += 1
             wait_s = min(request.timeout_ms / 1000, WAIT_S_MAX)
-            handler(self, taken, self._group.now() + wait_s)
+            handler(self, taken, self._state.now() + wait_s)
 
     def closed(self) -> None:
         """The worker is gone."""
         self._connection = None
         for token in self._locking:
-            self._group.locks.end(token)
+            self._locks.end(token)
         self._locking.clear()
 
     def _hello(self, sequence: int, hello: worker_pb2.Hello) -> None:
-        group, connection = self._group, self._connection
+        state, connection = self._state, self._connection
         assert connection is not None
-        if hello.version != CHANNEL_VERSION:
+        if hello.version != PROTOCOL_VERSION:
             connection.malformed(
                 sequence,
                 f"the worker speaks version {hello.version} of the local channel, the raftnode "
-                f"{CHANNEL_VERSION}: restart both on the same release of raftdjango",
+                f"{PROTOCOL_VERSION}: restart both on the same release of raftdjango",
             )
             return
-        if wrong := self._wrong(hello):
+        if wrong := self._mismatch(hello):
             connection.refuse(sequence, worker_pb2.Refusal.WRONG_DATABASE, wrong)
             connection.close()
             return
-        self._welcome = True
-        answer = self._answer(sequence)
-        answer.welcome.cluster_id = group.cluster_id
-        answer.welcome.node_id = group.node_id
-        answer.welcome.transaction_bytes_max = group.command_bytes_max
+        self._is_greeted = True
+        answer = self._new_answer(sequence)
+        answer.welcome.cluster_id = state.cluster_id
+        answer.welcome.node_id = state.node_id
+        answer.welcome.transaction_bytes_max = self._command_bytes_max
         connection.answer(answer)
 
-    def _wrong(self, hello: worker_pb2.Hello) -> str:
-        group = self._group
-        if hello.group != group.name:
-            return f"this socket serves group {group.name!r}, the worker asks for {hello.group!r}"
-        theirs, ours = Path(hello.database), group.database
+    def _mismatch(self, hello: worker_pb2.Hello) -> str:
+        state = self._state
+        if hello.group != state.name:
+            return f"this socket serves group {state.name!r}, the worker asks for {hello.group!r}"
+        theirs, ours = Path(hello.database), self._database
         # Two names of one file are no mistake: a symbolic link, a mount.
         if theirs != ours and not _same_file(theirs, ours):
             return f"the worker uses database file {theirs}, the raftnode {ours}"
-        if hello.cluster_id and group.cluster_id and hello.cluster_id != group.cluster_id:
+        if hello.cluster_id and state.cluster_id and hello.cluster_id != state.cluster_id:
             return (
                 f"the worker's database file belongs to cluster {hello.cluster_id.hex()}, the "
-                f"raftnode to {group.cluster_id.hex()}"
+                f"raftnode to {state.cluster_id.hex()}"
             )
         return ""
 
@@ -151,8 +142,8 @@ class WorkerSession:
                     self._connection.close()
                 raise
 
-        is_holders = taken.request.propose.proposal_id == self._group.locks.keeper.holder
-        self._group.group_commit.add(submit, len(taken.command), at_once=is_holders)
+        has_write_lock = taken.request.propose.proposal_id == self._locks.keeper.holder
+        self._group_commit.add(submit, len(taken.command), at_once=has_write_lock)
 
     def _submit(self, taken: Taken, deadline: float) -> None:
         propose = taken.request.propose
@@ -162,17 +153,17 @@ class WorkerSession:
                 self._connection.malformed(sequence, fault)
             return
 
-        def settled(end: Applied | Refusal) -> None:
-            is_sent_back = isinstance(end, Refusal) and end.reason is Reason.LOCKED
+        def settled(result: Applied | NodeRefusal) -> None:
+            is_sent_back = isinstance(result, NodeRefusal) and result.reason is Reason.LOCKED
             if propose.proposal_id in self._locking and not is_sent_back:
                 self._locking.discard(propose.proposal_id)
-                self._group.locks.end(propose.proposal_id)
-            if isinstance(end, Refusal):
-                self._refuse(sequence, end)
+                self._locks.end(propose.proposal_id)
+            if isinstance(result, NodeRefusal):
+                self._refuse(sequence, result)
             else:
-                self._outcome(sequence, end)
+                self._send_outcome(sequence, result)
 
-        self._group.proposals.submit(
+        self._proposals.submit(
             propose.proposal_id,
             taken.command,
             deadline=deadline,
@@ -180,103 +171,102 @@ class WorkerSession:
             may_send_back=propose.may_send_back,
         )
 
-    def _outcome(self, sequence: int, applied: Applied) -> None:
-        group = self._group
+    def _send_outcome(self, sequence: int, applied: Applied) -> None:
         verdict = applied.verdict
         assert verdict is not None
         if self._connection is None:
             return
-        answer = self._answer(sequence)
+        answer = self._new_answer(sequence)
         outcome = answer.outcome
         outcome.verdict = encode_verdict(verdict)
         outcome.log_index = applied.index
         if verdict.kind is not VerdictKind.APPLIED:
-            won = group.winners.find(applied.index, verdict)
-            outcome.winner_index = won or group.applied_index
+            won = self._winners.find(applied.index, verdict)
+            outcome.winner_index = won or self._state.applied_index
         self._send(answer)
 
     def _refresh(self, taken: Taken, deadline: float) -> None:
         sequence = taken.request.sequence
 
-        def refreshed(end: int | Refusal) -> None:
-            if isinstance(end, Refusal):
-                self._refuse(sequence, end)
+        def refreshed(result: int | NodeRefusal) -> None:
+            if isinstance(result, NodeRefusal):
+                self._refuse(sequence, result)
                 return
-            answer = self._answer(sequence)
-            answer.refreshed.applied_index = end
+            answer = self._new_answer(sequence)
+            answer.refreshed.applied_index = result
             self._send(answer)
 
         by_entry = taken.request.refresh.by_entry
-        self._group.reads.refresh(deadline=deadline, refreshed=refreshed, by_entry=by_entry)
+        self._reads.refresh(deadline=deadline, refreshed=refreshed, by_entry=by_entry)
 
     def _lease_keys(self, taken: Taken, deadline: float) -> None:
         sequence = taken.request.sequence
 
-        def given(end: range | Refusal) -> None:
-            if isinstance(end, Refusal):
-                self._refuse(sequence, end)
+        def leased(result: range | NodeRefusal) -> None:
+            if isinstance(result, NodeRefusal):
+                self._refuse(sequence, result)
                 return
-            answer = self._answer(sequence)
-            answer.keys.range.first = end.start
-            answer.keys.range.count = len(end)
+            answer = self._new_answer(sequence)
+            answer.keys.range.first = result.start
+            answer.keys.range.count = len(result)
             self._send(answer)
 
-        request, group = taken.request, self._group
-        group.leases.lease(
+        request = taken.request
+        self._leases.lease(
             request.lease_keys,
             timeout_ms=request.timeout_ms,
             deadline=deadline,
-            given=given,
-            in_turn=group.locks.is_held_by(self._locking),
+            leased=leased,
+            holds_lock=self._locks.is_held_by(self._locking),
         )
 
-    def _take_turn(self, taken: Taken, deadline: float) -> None:
-        sequence, take, group = taken.request.sequence, taken.request.take_turn, self._group
+    def _take_lock(self, taken: Taken, deadline: float) -> None:
+        sequence, take = taken.request.sequence, taken.request.take_turn
 
-        def told(state: worker_pb2.LockState) -> None:
-            if take.proposal_id not in group.locks:
+        def answered(lock: worker_pb2.LockState) -> None:
+            if take.proposal_id not in self._locks:
                 self._locking.discard(take.proposal_id)
-            if state.stopping:
-                self._refuse(sequence, Refusal(Reason.STOPPING, state.why))
+            if lock.stopping:
+                self._refuse(sequence, NodeRefusal(Reason.STOPPING, lock.why))
             else:
-                self._tell(sequence, state)
+                self._send_lock_state(sequence, lock)
 
-        if group.proposals.closed is not None:
-            self._refuse(sequence, group.proposals.closed)
+        if self._proposals.closed is not None:
+            self._refuse(sequence, self._proposals.closed)
             return
         self._locking.add(take.proposal_id)
-        group.locks.take(take, deadline=deadline, told=told)
+        self._locks.take(take, deadline=deadline, told=answered)
 
-    def _keep_turn(self, taken: Taken, deadline: float) -> None:
-        state = self._group.locks.keep(taken.request.keep_turn.proposal_id)
-        self._tell(taken.request.sequence, state)
+    def _keep_lock(self, taken: Taken, deadline: float) -> None:
+        lock = self._locks.keep(taken.request.keep_turn.proposal_id)
+        self._send_lock_state(taken.request.sequence, lock)
 
-    def _end_turn(self, taken: Taken, deadline: float) -> None:
-        end, locks = taken.request.end_turn, self._group.locks
+    def _end_lock(self, taken: Taken, deadline: float) -> None:
+        end, locks = taken.request.end_turn, self._locks
         if end.keep_rows:
             locks.unlock(end.proposal_id)
         else:
             self._locking.discard(end.proposal_id)
             locks.end(end.proposal_id)
-        self._tell(taken.request.sequence, worker_pb2.LockState())
+        self._send_lock_state(taken.request.sequence, worker_pb2.LockState())
 
-    def _tell(self, sequence: int, state: worker_pb2.LockState) -> None:
-        answer = self._answer(sequence)
-        answer.turn.CopyFrom(state)
+    def _send_lock_state(self, sequence: int, lock: worker_pb2.LockState) -> None:
+        answer = self._new_answer(sequence)
+        answer.turn.CopyFrom(lock)
         self._send(answer)
 
     def _get_status(self, taken: Taken, deadline: float) -> None:
-        answer = self._answer(taken.request.sequence)
-        answer.status.json = json.dumps(self._group.status())
+        answer = self._new_answer(taken.request.sequence)
+        answer.status.json = json.dumps(self._status())
         self._send(answer)
 
-    def _answer(self, sequence: int) -> worker_pb2.Answer:
-        group = self._group
+    def _new_answer(self, sequence: int) -> worker_pb2.Answer:
+        state = self._state
         return worker_pb2.Answer(
             sequence=sequence,
-            cluster_time_ms=group.cluster_time_ms(),
-            level=group.level,
-            time_may_lag=not group.has_caught_up,
+            cluster_time_ms=state.cluster_time_ms(),
+            level=state.level,
+            time_may_lag=not state.has_caught_up,
         )
 
     def _send(self, answer: worker_pb2.Answer) -> None:
@@ -284,8 +274,8 @@ class WorkerSession:
         if self._connection is not None:
             self._connection.answer(answer)
 
-    def _refuse(self, sequence: int, refusal: Refusal) -> None:
-        answer = self._answer(sequence)
+    def _refuse(self, sequence: int, refusal: NodeRefusal) -> None:
+        answer = self._new_answer(sequence)
         answer.refusal.reason = refusal.reason.value
         answer.refusal.message = refusal.message
         self._send(answer)
@@ -295,9 +285,9 @@ class WorkerSession:
         "refresh": _refresh,
         "lease_keys": _lease_keys,
         "get_status": _get_status,
-        "take_turn": _take_turn,
-        "keep_turn": _keep_turn,
-        "end_turn": _end_turn,
+        "take_turn": _take_lock,
+        "keep_turn": _keep_lock,
+        "end_turn": _end_lock,
     }
 
 

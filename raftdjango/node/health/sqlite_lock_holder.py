@@ -2,10 +2,28 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+if TYPE_CHECKING:
+    from raftdjango.node.raft.applier_runner import ApplierRunner
+    from raftdjango.write_lock.node import Locks
+
+LOCK_WAIT_S = 1.0
+"""How long the applier may wait, beyond its own timeout, before the holder counts as blocking it."""
 WAL_WRITE_LOCK = 120
 """The byte of the `-shm` file whose lock is SQLite's write lock in WAL mode."""
+
+
+def blocking_process(database: Path, applier: ApplierRunner, locks: Locks) -> str:
+    """Name the process that has kept the applier waiting for too long, or return ""."""
+    since = applier.locked_since
+    if not since or time.monotonic() - since < LOCK_WAIT_S:
+        return ""
+    # The holder of the cluster's write lock may keep SQLite's lock: only entries that change no
+    # rows wait for it.
+    return "" if locks.is_held_here else process_with_lock(database)
 
 
 def process_with_lock(database: Path) -> str:

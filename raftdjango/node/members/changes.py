@@ -22,65 +22,79 @@ from raftdjango.entries import (
     member_id,
     member_name,
 )
-from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.versions import differences
 from raftdjango.wire.peer_pb2 import MemberFacts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from raftcore import Status
     from raftcore.changes import Change
-    from raftdjango.node.group import Group
-    from raftdjango.node.proposals.pending import Settled
+    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.proposals.pending import Proposals, Settled
+    from raftdjango.node.raft.leader_facts import LeaderFacts
     from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.node.state import GroupState
     from raftdjango.wire.peer_pb2 import Join
 
 logger = logging.getLogger("raftdjango.node")
 
 
-class Membership:
+class MembershipChanges:
     """Of one group.  Lives on the loop."""
 
-    def __init__(self, group: Group, *, url: str, silent_ms: int) -> None:
-        """`url`: where this node is called.  A member not heard for `silent_ms` does not count as there."""
-        self._group = group
-        self._core = group.core
-        self._forming = group.forming
-        self._proposals = group.proposals
+    def __init__(
+        self,
+        state: GroupState,
+        forming: Forming,
+        proposals: Proposals,
+        leader_facts: LeaderFacts,
+        *,
+        send: Callable[[str, MemberFacts], None],
+        url: str,
+        silent_ms: int,
+    ) -> None:
+        """`url` is this node's address. A member that is silent for `silent_ms` counts as absent."""
+        self._state = state
+        self._core = state.core
+        self._forming = forming
+        self._proposals = proposals
+        self._leader_facts = leader_facts
+        self._send = send
         self._url = url.rstrip("/")
         self._silent_ms = silent_ms
 
-    def join(self, name: str, incarnation: bytes, asked: Join, settled: Settled) -> None:
+    def join(self, name: str, incarnation: bytes, request: Join, settled: Settled) -> None:
         """Let a machine in; it takes the place of a member of its name that is gone."""
         me = member_id(name, incarnation)
         # One that was let in and did not hear of it is expected, too.
-        if asked.if_expected and not {me, member_id(name, b"")} & self._forming.rows.keys():
-            settled(Refusal(Reason.UNAVAILABLE, f"{name} is not expected"))
-        elif why := self._bars(me, asked.level or MEMBERS_LEVEL):
-            settled(Refusal(Reason.UNAVAILABLE, why))
+        if request.if_expected and not {me, member_id(name, b"")} & self._forming.rows.keys():
+            settled(NodeRefusal(Reason.UNAVAILABLE, f"{name} is not expected"))
+        elif why := self._why_not_admitted(me, request.level or MEMBERS_LEVEL):
+            settled(NodeRefusal(Reason.UNAVAILABLE, why))
         else:
-            for difference in differences(name, asked.versions):
+            for difference in differences(name, request.versions):
                 logger.warning("%s", difference)
             # One that was let in before and asks again stays what it is.
-            role = MemberRole.OBSERVER if asked.observer else MemberRole.UNCHANGED
-            change = ChangeMember(me, asked.url.rstrip("/"), incarnation, role)
+            role = MemberRole.OBSERVER if request.observer else MemberRole.UNCHANGED
+            change = ChangeMember(me, request.url.rstrip("/"), incarnation, role)
             self._proposals.submit_own(change, settled)
 
-    def _bars(self, joining: str, level: int) -> str:
+    def _why_not_admitted(self, joining: str, level: int) -> str:
         """Why this machine cannot be let in now; empty where it can."""
-        group, name = self._group, member_name(joining)
-        if not group.cluster_id:
+        state, name = self._state, member_name(joining)
+        if not state.cluster_id:
             return "there is no cluster yet: start its first nodes without --join"
-        if group.level < MEMBERS_LEVEL:
+        if state.level < MEMBERS_LEVEL:
             return (
-                f"the cluster is of level {group.level}, and machines can join from level {MEMBERS_LEVEL} "
+                f"the cluster is of level {state.level}, and machines can join from level {MEMBERS_LEVEL} "
                 "on: have the newest release on every member, and all of them running for a few seconds"
             )
-        if level < group.level:
+        if level < state.level:
             return (
-                f"the cluster is of level {group.level}, and the release of raftdjango on this machine knows "
+                f"the cluster is of level {state.level}, and the release of raftdjango on this machine knows "
                 f"{level} at most: install the one that the members have"
             )
         status = self._core.status(monotonic_ms())
@@ -103,29 +117,29 @@ class Membership:
         return ""
 
     def _is_heard(self, status: Status, member: MemberRow) -> bool:
-        told, told_ms = self._group.leader_facts.under(status, monotonic_ms()) or (None, 0)
+        facts, age_ms = self._leader_facts.under(status, monotonic_ms()) or (None, 0)
         if member.node_id in (status.node_id, status.leader):
             return True
         return any(
             each.id == member.node_id
             and each.HasField("last_contact_ms")
-            and each.last_contact_ms + told_ms < self._silent_ms
-            for each in (told.members if told is not None else ())
+            and each.last_contact_ms + age_ms < self._silent_ms
+            for each in (facts.members if facts is not None else ())
         )
 
-    def tell_address(self) -> None:
+    def announce_address(self) -> None:
         """Tell the others where this node is called now, if they do not know.
 
         All of them, since one that moved may not hear of the leader: it can call, and is not called.
         """
-        me = self._forming.rows.get(self._group.node_id)
-        if me is not None and me.url != self._url and self._group.level >= MEMBERS_LEVEL:
-            told = MemberFacts(term=self._group.term, level=LEVEL, url=self._url)
+        me = self._forming.rows.get(self._state.node_id)
+        if me is not None and me.url != self._url and self._state.level >= MEMBERS_LEVEL:
+            facts = MemberFacts(term=self._state.term, level=LEVEL, url=self._url)
             for member in self._forming.members.values():
                 if member is not me:
-                    self._group.transport.send(member.node_id, told)
+                    self._send(member.node_id, facts)
 
-    def hear_address(self, member: str, url: str) -> None:
+    def on_address(self, member: str, url: str) -> None:
         """A member is called there now."""
         known = self._forming.rows.get(member)
         if known is not None and known.url != url:
@@ -133,9 +147,9 @@ class Membership:
 
     def lead(self, status: Status) -> None:
         """As the leader, make the next change; called now and then."""
-        if status.membership_pending or status.transferring or self._group.level < MEMBERS_LEVEL:
+        if status.membership_pending or status.transferring or self._state.level < MEMBERS_LEVEL:
             return
-        for change in self._wanted(status):
+        for change in self._needed_changes(status):
             try:
                 self._core.change_membership([change], monotonic_ms())
             except (ChangeRefused, NotLeader) as refusal:
@@ -145,7 +159,7 @@ class Membership:
             logger.info("The members change: %s %s", type(change).__name__, change.id)
             return
 
-    def _wanted(self, status: Status) -> Iterator[Change]:
+    def _needed_changes(self, status: Status) -> Iterator[Change]:
         voters, learners = status.membership.voters, status.membership.learners
         for row in self._forming.rows.values():
             name = row.node_id

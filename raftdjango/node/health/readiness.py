@@ -1,0 +1,132 @@
+"""Decides whether a group is ready, which means that it serves writes and fresh reads."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from raftdjango.entries import member_name
+from raftdjango.node.limits import DISK_STALL_S
+from raftdjango.node.proposals.pending import NodeRefusal
+from raftdjango.node.raft.loop import monotonic_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftcore import Status
+    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.raft.leader_facts import LeaderFacts
+    from raftdjango.node.raft.log_writer import LogWriter
+    from raftdjango.node.raft.reads import IndexReads
+    from raftdjango.node.state import GroupState
+    from raftdjango.node.verify.compare import Verifier
+
+logger = logging.getLogger("raftdjango.node")
+
+READY_LAG_MAX = 10_000
+"""The most committed entries that a ready node may still have to apply."""
+CATCH_UP_S = 3600.0
+"""After this time, a node that is still catching up asks the leader for its commit index again."""
+
+
+class Readiness:
+    """The readiness of one group. Used only on the event loop."""
+
+    def __init__(
+        self,
+        state: GroupState,
+        *,
+        forming: Forming,
+        leader_facts: LeaderFacts,
+        log: LogWriter,
+        reads: IndexReads,
+        verifier: Verifier,
+        held_up: Callable[[], str],
+        on_caught_up: Callable[[], None],
+    ) -> None:
+        """`held_up` names the process that keeps the applier waiting, or returns ""."""
+        self._state = state
+        self._forming = forming
+        self._leader_facts = leader_facts
+        self._log = log
+        self._reads = reads
+        self._verifier = verifier
+        self._held_up = held_up
+        self._on_caught_up = on_caught_up
+        self._is_catching_up = False
+        self.was_ready = False
+        """Whether the group was ready at the last `check`."""
+        self.first_ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """A future that is done when the group is ready for the first time."""
+
+    def check(self) -> None:
+        """Find out whether the group is ready, and log a change."""
+        state = self._state
+        self._catch_up()
+        reason = self.not_ready_reason()
+        if self.was_ready and reason:
+            logger.warning("Group %s is not ready: %s", state.name, reason)
+        elif not self.was_ready and not reason:
+            logger.info(
+                "Group %s is ready at index %d, leader: %s",
+                state.name,
+                state.applied_index,
+                member_name(state.leader or ""),
+            )
+        self.was_ready = not reason
+        if self.was_ready and not self.first_ready.done():
+            self.first_ready.set_result(None)
+
+    def not_ready_reason(self) -> str:
+        """Return why the group is not ready, or "" if it is."""
+        state, forming = self._state, self._forming
+        status = state.core.status(monotonic_ms())
+        if state.disk_full:
+            return state.disk_full
+        if state.stopping:
+            return "stopping"
+        if state.applier_fault:
+            return f"stopped applying: {state.applier_fault}"
+        if why := forming.evicted or self._verifier.differs:
+            return why
+        if (stalled_s := self._log.stalled_s) > DISK_STALL_S:
+            return f"the disk has not answered for {stalled_s:.0f} s"
+        if holder := self._held_up():
+            return f"the database's write lock is held by {holder}"
+        if forming.is_left_out:
+            return forming.left_out
+        if status.leader is None:
+            return "no leader is known: most likely no majority of the nodes can be reached"
+        if not state.cluster_id:
+            return "the cluster has not formed yet"
+        return self._lag(status)
+
+    def _lag(self, status: Status) -> str:
+        """Describe how far the database is behind, or return "" if the lag is normal."""
+        state = self._state
+        facts, _ = self._leader_facts.under(status, monotonic_ms()) or (None, 0)
+        if facts is not None and any(m.copy_from for m in facts.members if m.id == state.node_id):
+            return "it lacks entries that the leader has no more, and takes a copy of the database"
+        if (lag := status.commit_index - state.applied_index) > READY_LAG_MAX:
+            return f"{lag} committed entries are not applied yet"
+        if not state.has_caught_up:
+            return (
+                f"it is at index {state.applied_index} and still applies what was committed before "
+                "it started"
+            )
+        return ""
+
+    def _catch_up(self) -> None:
+        """Begin a fresh read, because only the leader knows how many entries this node lacks."""
+        state = self._state
+        if state.has_caught_up or self._is_catching_up or state.leader is None:
+            return
+        self._is_catching_up = True
+
+        def refreshed(result: int | NodeRefusal) -> None:
+            self._is_catching_up = False
+            state.has_caught_up = not isinstance(result, NodeRefusal)
+            self._on_caught_up()
+
+        self._reads.refresh(deadline=state.now() + CATCH_UP_S, refreshed=refreshed)

@@ -1,0 +1,139 @@
+"""What a node tells of one of its groups: the facts of `raftctl status --json`.
+
+What a follower knows of the others is the leader's word (`leader_facts`), and `members_told_ms` says how
+old that is.  What is not known is null, never a guess.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from raftdjango.entries import MemberRole, member_name
+from raftdjango.node.raft.loop import monotonic_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftcore import Status
+    from raftcore.storage.wal import WriteAheadLog
+    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.health.readiness import Readiness
+    from raftdjango.node.raft.compaction import Compaction
+    from raftdjango.node.raft.leader_facts import LeaderFacts
+    from raftdjango.node.raft.log_writer import LogWriter
+    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.node.state import GroupState
+    from raftdjango.node.verify.compare import Verifier
+    from raftdjango.wire.peer_pb2 import MemberFact, MemberFacts
+    from raftdjango.write_lock.node import Locks
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusReport:
+    """Collects the status of one group from its parts. Used only on the event loop."""
+
+    state: GroupState
+    forming: Forming
+    leader_facts: LeaderFacts
+    store: WriteAheadLog
+    log: LogWriter
+    compaction: Compaction
+    readiness: Readiness
+    verifier: Verifier
+    locks: Locks
+    held_up: Callable[[], str]
+    """Names the process that keeps the applier waiting, or returns ""."""
+    queues: Callable[[], dict[str, int]]
+
+    def facts(self) -> dict[str, Any]:
+        """Return the present status, ready to be encoded as JSON."""
+        state, store, now_ms = self.state, self.store, monotonic_ms()
+        # A core that was stopped by a full disk still reports its old role and leader.
+        status = replace(state.core.status(now_ms), role=state.role, leader=state.leader)
+        report, age_ms = self.leader_facts.under(status, now_ms) or (None, None)
+        reason = self.readiness.not_ready_reason()
+        return {
+            "node": state.machine,
+            "group": state.name,
+            "cluster_id": state.cluster_id.hex(),
+            "role": status.role.name.lower(),
+            "term": status.term,
+            "leader": member_name(status.leader) if status.leader else None,
+            "level": state.level,
+            "commit_index": status.commit_index,
+            "applied_index": state.applied_index,
+            "last_index": status.last_index,
+            "log_bytes": store.content_bytes,
+            "log_disk_bytes": store.size_bytes,
+            "log_first_index": store.first_index,
+            "log_compacted": store.first_index > 1,
+            "log_held_up_by": self.compaction.held_up_by(report) if report is not None else [],
+            "log_syncs": self.log.syncs,
+            "members": member_facts(status, self.forming.rows, report, age_ms or 0),
+            "expected": {
+                member_name(row.node_id): row.url
+                for row in self.forming.rows.values()
+                if row.role is MemberRole.EXPECTED
+            },
+            "members_told_ms": age_ms,
+            "disk_low": state.disk_low or state.disk_full,
+            "ready": not reason,
+            "not_ready_reason": reason,
+            "differs": self.verifier.differs,
+            "from_copy": state.is_from_copy,
+            "suspect": self.verifier.is_suspect,
+            "compared_index": self.verifier.equal_at or None,
+            "queues": self.queues(),
+            "turns": self.locks.keeper.status(),
+            "write_lock_holder": self.held_up() or None,
+        }
+
+
+def member_facts(
+    status: Status, rows: Mapping[str, MemberRow], report: MemberFacts | None, age_ms: int
+) -> list[dict[str, Any]]:
+    """One dictionary per member; `report` is the leader's word, `age_ms` old."""
+    reported = {fact.id: fact for fact in report.members} if report is not None else {}
+    last_index = report.last_index if report is not None else 0
+    facts = []
+    for member in status.members:
+        me = member.id == status.node_id
+        leads = member.id == status.leader
+        fact = reported.get(member.id)
+        if fact is not None and not leads and not fact.HasField("last_contact_ms"):
+            # Not heard by this leader: what it would say is only what every leader begins with.
+            fact = None
+        contact = member.last_contact_ms  # what was heard first-hand is the better word
+        if contact is None and fact is not None and fact.HasField("last_contact_ms"):
+            contact = fact.last_contact_ms + age_ms
+        role: str | None = None
+        if me:
+            role = status.role.name.lower()
+        elif leads:
+            role = "leader"
+        elif fact is not None:
+            role = "follower"
+        if role == "follower" and not member.voter:
+            role = "observer"
+        row = rows.get(member.id)
+        facts.append(
+            {
+                "id": member_name(member.id),
+                "address": row.url if row is not None else "",
+                "role": role,
+                "voter": member.voter,
+                "member": member.id,
+                "wanted": row.role.name.lower() if row is not None else None,
+                "match_index": _match_index(status, fact, me=me),
+                "lag": max(0, last_index - fact.match_index) if fact is not None else None,
+                "last_contact_ms": contact,
+            }
+        )
+    return facts
+
+
+def _match_index(status: Status, fact: MemberFact | None, *, me: bool) -> int | None:
+    if fact is not None:
+        return fact.match_index
+    return status.last_index if me else None

@@ -1,0 +1,98 @@
+"""The `MemberFacts` messages that the nodes of a group exchange about once a second.
+
+The leader tells the others how far each member is, which entries no member needs any more, and
+which members need a snapshot. The others tell the leader which level they support.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftcore.types import Role
+from raftdjango.entries import LEVEL
+from raftdjango.node.raft.leader_facts import tell_members
+from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.wire.peer_pb2 import MemberFacts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftcore import Status
+    from raftcore.effects import SendSnapshot
+    from raftdjango.node.members.changes import MembershipChanges
+    from raftdjango.node.members.levels import Levels
+    from raftdjango.node.raft.compaction import Compaction
+    from raftdjango.node.raft.leader_facts import LeaderFacts
+    from raftdjango.node.raft.loop import Consensus
+    from raftdjango.node.state import GroupState
+
+
+class FactsExchange:
+    """Sends and receives the `MemberFacts` of one group. Used only on the event loop."""
+
+    def __init__(
+        self,
+        state: GroupState,
+        consensus: Consensus,
+        *,
+        leader_facts: LeaderFacts,
+        compaction: Compaction,
+        membership: MembershipChanges,
+        levels: Levels,
+        send: Callable[[str, MemberFacts], None],
+        on_legacy_leader: Callable[[], None],
+        fetch_snapshot: Callable[[int], None],
+    ) -> None:
+        """`on_legacy_leader` is called when the leader runs a release without the write lock.
+
+        `fetch_snapshot(index_min)` is called when the leader no longer has entries that this node
+        needs.
+        """
+        self._state = state
+        self._consensus = consensus
+        self._leader_facts = leader_facts
+        self._compaction = compaction
+        self._membership = membership
+        self._levels = levels
+        self._send = send
+        self._on_legacy_leader = on_legacy_leader
+        self._fetch_snapshot = fetch_snapshot
+        self._snapshots_needed: list[SendSnapshot] = []
+
+    def on_snapshot_needed(self, effect: SendSnapshot) -> None:
+        """Note a member that needs compacted entries. The next facts tell it to fetch a snapshot."""
+        self._snapshots_needed.append(effect)
+
+    def send(self, status: Status) -> None:
+        """Send this node's facts, given the core's present status."""
+        state = self._state
+        if state.role is Role.LEADER:
+            held = self._compaction.lead(status, state.role_age_ms)
+            tell_members(status, self._send, held=held)
+            # The core then tries to send entries again: the member may have a snapshot by now.
+            for effect in self._snapshots_needed:
+                state.core.snapshot_sent(effect.to, effect.message, monotonic_ms(), ok=True)
+                self._consensus.touch()
+            self._snapshots_needed.clear()
+        elif state.leader is None or state.level < LEVEL:
+            # Without a leader, send to all members: one that cannot call this node says so in its
+            # response.
+            others = [member.id for member in status.members if member.id != state.node_id]
+            for member in others if state.leader is None else [state.leader]:
+                self._send(member, MemberFacts(term=state.term, level=LEVEL))
+
+    def receive(self, sender: str, facts: MemberFacts) -> None:
+        """Act on the facts that another node has sent."""
+        state = self._state
+        self._leader_facts.hear(sender, facts, monotonic_ms())
+        self._compaction.hold(facts.held)
+        if facts.members and facts.term == state.term and not facts.write_lock:
+            self._on_legacy_leader()
+        for member in facts.members:
+            # The leader may not know yet that this node has installed a snapshot.
+            is_behind = member.id == state.node_id and member.copy_from > state.applied_index
+            if is_behind and facts.term == state.term:
+                self._fetch_snapshot(member.copy_from)
+        if facts.url:
+            self._membership.on_address(sender, facts.url)
+        self._levels.on_report(sender, facts.level)

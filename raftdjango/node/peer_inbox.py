@@ -1,0 +1,85 @@
+"""Passes each item that arrives from another node to the part of the group that handles it."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftcore.messages import AppendEntries, Message
+from raftdjango.node.transport.port import Forward
+from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftdjango.node.proposals.write_path import WritePath
+    from raftdjango.node.raft.loop import Consensus
+    from raftdjango.node.state import GroupState
+    from raftdjango.node.transport.port import PeerItem
+
+
+class PeerInbox:
+    """The `Receiver` of one group's transport. Used only on the event loop."""
+
+    def __init__(
+        self,
+        state: GroupState,
+        consensus: Consensus,
+        writes: WritePath,
+        *,
+        overloaded: Callable[[], bool],
+        on_facts: Callable[[str, MemberFacts], None],
+        on_not_member: Callable[[int], None],
+    ) -> None:
+        self._state = state
+        self._consensus = consensus
+        self._proposals = writes.proposals
+        self._forwards = writes.forwards
+        self._locks = writes.locks
+        self._overloaded = overloaded
+        self._on_facts = on_facts
+        self._on_not_member = on_not_member
+
+    def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
+        """Handle the items that a peer has sent, in their order."""
+        consensus = self._consensus
+        for item in items:
+            if isinstance(item, Message):
+                # A follower that cannot keep up drops entries: the leader sends them again.
+                if not (type(item) is AppendEntries and item.entries and self._overloaded()):
+                    consensus.receive(item)
+            elif isinstance(item, Forward):
+                append = partial(self._on_forward, sender, item)
+                has_write_lock = item.proposal_id == self._locks.keeper.holder
+                consensus.group_commit.add(append, len(item.command), at_once=has_write_lock)
+            elif isinstance(item, ForwardAnswer):
+                self._proposals.on_forward_answer(item)
+            elif isinstance(item, LockMessage):
+                consensus.hurry(sender)
+                self._locks.on_turn(sender, item)
+            elif isinstance(item, MemberFacts):
+                self._on_facts(sender, item)
+
+    def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
+        """Schedule a retry of the proposals among items that may not have arrived."""
+        for item in items:
+            if isinstance(item, Forward):
+                self._proposals.on_undelivered(item.proposal_id)
+
+    def on_cut_off(self, to: str) -> None:
+        """Schedule a retry of unanswered proposals if the connection to the leader has broken."""
+        if to == self._state.leader:
+            self._proposals.on_cut_off()
+
+    def on_gone(self, peer: str) -> None:
+        """Tell the core and the locks that no connection to this peer is left."""
+        self._consensus.peer_gone(peer)
+        self._locks.keeper.forget_node(peer)
+
+    def on_no_member(self, applied_index: int) -> None:
+        """Report that a peer, as of this applied index, does not count this node as a member."""
+        self._on_not_member(applied_index)
+
+    def _on_forward(self, sender: str, item: Forward) -> None:
+        self._consensus.hurry(sender)
+        self._forwards.receive(sender, item)

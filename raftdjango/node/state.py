@@ -1,0 +1,73 @@
+"""The state of a group that several of its parts read."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftcore.types import Role
+from raftdjango.entries import member_name
+from raftdjango.node.raft.loop import monotonic_ms
+
+if TYPE_CHECKING:
+    from raftcore import RaftCore
+
+
+@dataclass(slots=True, eq=False)
+class GroupState:
+    """This node's role and progress in one group. Only the event loop changes it.
+
+    Role, term and leader are those that the core last reported. They differ from the core's own
+    until its effects are carried out, and after a full disk has stopped it.
+    """
+
+    name: str
+    """The name of the group."""
+    node_id: str
+    """This node's id in Raft. For a machine that joined later, it includes the incarnation."""
+    core: RaftCore
+    term: int = 0
+    applied_index: int = 0
+    """The last applied entry that the event loop has heard of."""
+    level: int = 1
+    """The cluster's level as of `applied_index`."""
+    cluster_id: bytes = b""
+    """Empty until the cluster has formed."""
+    role: Role = Role.FOLLOWER
+    role_since_ms: int = 0
+    leader: str | None = None
+    has_caught_up: bool = False
+    """Whether the database shows all that was committed when this node first heard of a leader."""
+    stopping: bool = False
+    is_from_copy: bool = False
+    """Whether the group was reopened because another member's snapshot replaced the database."""
+    applier_fault: str = ""
+    """The error that stopped the applier; empty while it runs."""
+    disk_low: str = ""
+    """A warning while the disk of the log or of the database is nearly full; otherwise empty."""
+    disk_full: str = ""
+    """A message from the first write that failed on a full disk until the group is reopened."""
+
+    @property
+    def machine(self) -> str:
+        """This node's name as operators know it."""
+        return member_name(self.node_id)
+
+    @property
+    def commit_index(self) -> int:
+        """The last entry that this node knows to be committed."""
+        return self.core.commit_index
+
+    @property
+    def role_age_ms(self) -> int:
+        """The time since role, term or leader last changed."""
+        return monotonic_ms() - self.role_since_ms
+
+    def now(self) -> float:
+        """Return the monotonic time in seconds, in which all deadlines are given."""
+        return time.monotonic()
+
+    def cluster_time_ms(self) -> int:
+        """Estimate the present cluster time."""
+        return self.core.cluster_time_ms(monotonic_ms())

@@ -14,6 +14,19 @@ from raftdjango.row_names import model_label
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+__all__ = [
+    "ClusterUnavailable",
+    "CommitUncertain",
+    "ConstraintConflict",
+    "LockLost",
+    "LockNotAcquired",
+    "MigrationLockLost",
+    "NotReplicable",
+    "ReplicationError",
+    "TransactionConflict",
+    "TransactionTooLarge",
+]
+
 
 class ReplicationError(OperationalError):
     """Base of everything that this package raises for a write or a read."""

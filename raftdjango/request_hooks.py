@@ -91,12 +91,12 @@ def reading_side_by_side(make_view_atomic: Callable[..., Any]) -> Callable[..., 
                 if connections.settings[alias]["ATOMIC_REQUESTS"] and alias not in exempt
             ]
             for connection in atomic:
-                connection.replication.serves_safe_request = True
+                connection.replication.django.serves_safe_request = True
             try:
                 return atomic_view(request, *args, **kwargs)
             finally:
                 for connection in atomic:
-                    connection.replication.serves_safe_request = False
+                    connection.replication.django.serves_safe_request = False
 
         return run
 

@@ -14,7 +14,9 @@ from typing import Any
 import hypothesis
 import pytest
 
-hypothesis.settings.register_profile("raftdjango", deadline=None)
+hypothesis.settings.register_profile(
+    "raftdjango", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("raftdjango")
 
 SKIP_NOTHING = bool(os.environ.get("RAFTDJANGO_SKIP_NOTHING"))

@@ -8,85 +8,29 @@ from __future__ import annotations
 
 import functools
 import inspect
-import time
 from collections.abc import Callable
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
+from raftdjango.client import consistency_scopes
 from raftdjango.client.consistency_levels import (
     Level,
     at_least_level,
     bounded_level,
     linearizable_level,
-    parse_level,
 )
+from raftdjango.client.consistency_scopes import in_force  # noqa: F401
 from raftdjango.client.own_writes import last_noted
-from raftdjango.conf import ENGINE, get_settings, replicated_aliases
+from raftdjango.conf import ENGINE, replicated_aliases
 
 if TYPE_CHECKING:
     from typing import Self
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-
-class Scope:
-    """A level in force, and since when."""
-
-    __slots__ = ("alias", "entered_at", "level", "outer", "owner")
-
-    def __init__(
-        self,
-        level: Level,
-        alias: str | None,
-        entered_at: float,
-        outer: Scope | None = None,
-        owner: Consistency | None = None,
-    ) -> None:
-        self.owner = owner
-        self.level = level
-        self.alias = alias
-        """None: every replicated database."""
-        self.entered_at = entered_at
-        self.outer = outer
-
-
-_innermost: ContextVar[Scope | None] = ContextVar("raftdjango_consistency", default=None)
-
-
-def in_force(alias: str) -> Scope | None:
-    """What reads of a database have to show; None where any view will do."""
-    scope = _innermost.get()
-    while scope is not None and scope.alias is not None and scope.alias != alias:
-        scope = scope.outer
-    if scope is None:
-        scope = _default(get_settings().default_consistency)
-    return None if scope.level.is_local else scope
-
-
-@functools.lru_cache(maxsize=16)
-def _default(text: str) -> Scope:
-    try:
-        level = parse_level(text)
-    except ValueError as error:
-        raise ImproperlyConfigured(f"RAFTDJANGO['DEFAULT_CONSISTENCY']: {error}") from error
-    return Scope(level, None, float("-inf"))
-
-
-def _without(scope: Scope | None, owner: Consistency) -> Scope | None:
-    """The scopes without the innermost of this owner's.
-
-    That need not be the innermost of all: a generator may leave its block while others are in theirs.
-    """
-    if scope is None or scope.owner is owner:
-        return scope.outer if scope is not None else None
-    return Scope(
-        scope.level, scope.alias, scope.entered_at, _without(scope.outer, owner), scope.owner
-    )
 
 
 class Consistency:
@@ -102,13 +46,12 @@ class Consistency:
     def __enter__(self) -> Self:
         """From here on, in this block."""
         self._check()
-        outer = _innermost.get()
-        _innermost.set(Scope(self.level, self.using, time.monotonic(), outer, self))
+        consistency_scopes.enter(self.level, self.using, self)
         return self
 
     def __exit__(self, *exc: object) -> None:
         """This block's level is in force no more."""
-        _innermost.set(_without(_innermost.get(), self))
+        consistency_scopes.leave(self)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Have a function, or coroutine function, run in such a block."""

@@ -1,4 +1,4 @@
-"""Test databases: files in memory, applied to by the consensus inside the test's own process."""
+"""Test databases: files in memory, applied to by the cluster inside the test's own process."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.sqlite3 import creation
 
+from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
 from raftdjango.backends.sqlite3.capture.project_triggers import read_triggers
-from raftdjango.client import use_client
+from raftdjango.backends.sqlite3.replication import replication_of, substitutes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    from raftdjango.backends.sqlite3.base import DatabaseWrapper
+    from types import ModuleType
 
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - a folder of our own is made in it
 _PREFIX = f"raftdjango-test-{os.getuid() if hasattr(os, 'getuid') else 0}"
@@ -33,7 +33,6 @@ _RUN = os.getpid()
 class DatabaseCreation(creation.DatabaseCreation):
     """Django's, with files instead of shared-cache memory, which locks whole tables."""
 
-    connection: DatabaseWrapper
     _keepdb = False
 
     # -- names ----------------------------------------------------------------------------------
@@ -79,27 +78,31 @@ class DatabaseCreation(creation.DatabaseCreation):
         if not keepdb:
             _remove(name)
         self._switch_to_tests()
-        _prepare(name)
+        _cluster().InProcessCluster.allow(name)
         return name
 
     def _switch_to_tests(self) -> None:
-        # Tests stand above backends; only a test database reaches up to them.
-        from raftdjango.testing.consensus import InProcessClient
+        substitutes[self.connection.alias] = _cluster().PARTS
+        self._reconnect()
 
-        use_client(self.connection.alias, InProcessClient)
-        self.connection.replication.forget_client()
+    def _reconnect(self) -> None:
+        """Have the connection build its parts anew."""
+        self.connection.close()
+        proposer = replication_of(self.connection).proposer
+        proposer.disconnect()
+        proposer.forget_client()
 
     def set_as_test_mirror(self, primary_settings_dict: dict[str, Any]) -> None:
         """A mirror's writes are applied in this process too."""
         super().set_as_test_mirror(primary_settings_dict)
         self._switch_to_tests()
-        _prepare(primary_settings_dict["NAME"])
+        _cluster().InProcessCluster.allow(str(primary_settings_dict["NAME"]))
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         if test_database_name:
-            if _close(test_database_name, forget=True):
-                use_client(self.connection.alias, None)
-                self.connection.replication.forget_client()
+            if _cluster().InProcessCluster.close(test_database_name, forget=True):
+                substitutes.pop(self.connection.alias, None)
+                self._reconnect()
             _remove(test_database_name)
             folder = Path(test_database_name).parent
             if folder.name.startswith(_PREFIX) and not any(folder.iterdir()):
@@ -114,13 +117,11 @@ class DatabaseCreation(creation.DatabaseCreation):
         Not in production, inside a transaction, or where the project's triggers fire in captured writes
         alone: there everything stays as it is.
         """
-        from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
-
         connection, alias = self.connection, self.connection.alias
         connection.ensure_connection()
-        client: Any = connection.replication.client
+        client = replication_of(connection).client
         if (
-            not getattr(client, "in_process", False)
+            not isinstance(client, _cluster().InProcessClient)
             or connection.in_atomic_block
             or read_triggers(connection.connection).conditional
         ):
@@ -143,7 +144,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         finally:
             connections[alias].close()
             connections[alias] = connection
-            client.consensus.follow()
+            client.cluster.follow()
 
     # -- parallel runs --------------------------------------------------------------------------
 
@@ -161,7 +162,7 @@ class DatabaseCreation(creation.DatabaseCreation):
             shown = self._get_database_display_str(verbosity, target)  # type: ignore[attr-defined]
             self.log(f"Cloning test database for alias {shown}...")
         # Workers are forked: no connection of this process may be open in them.
-        _close(source)
+        _cluster().InProcessCluster.close(source)
         _remove(target)
         try:
             # A copy of the file alone would lack what is still in its write-ahead log.
@@ -178,21 +179,16 @@ class DatabaseCreation(creation.DatabaseCreation):
         self.connection.settings_dict.update(settings)
         self.connection.close()
         self._switch_to_tests()
-        _prepare(settings["NAME"])
+        _cluster().InProcessCluster.allow(str(settings["NAME"]))
         if os.environ.get("RUNNING_DJANGOS_TEST_SUITE") == "true":
             self.mark_expected_failures_and_skips()
 
 
-def _prepare(name: Any) -> None:
-    from raftdjango.testing.consensus import Consensus
+def _cluster() -> ModuleType:
+    """Import the applier only in tests: Django makes a `DatabaseCreation` for every connection."""
+    from raftdjango.testing import cluster
 
-    Consensus.allow(str(name))
-
-
-def _close(name: Any, *, forget: bool = False) -> bool:
-    from raftdjango.testing.consensus import Consensus
-
-    return Consensus.close(str(name), forget=forget)
+    return cluster
 
 
 def _remove(name: Any) -> None:

@@ -29,7 +29,7 @@ class _Proposal:
     """None while it is held back, False if it was sent back."""
 
 
-class Leader:
+class InProcessLeader:
     """Orders the proposals of all threads, and grants their locks.  It is the `NodeView` of these."""
 
     node_id = "test"

@@ -12,6 +12,8 @@ from raftdjango.testing.faults import Injection, inject
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+__all__ = ["inject_fault"]
+
 
 @pytest.fixture
 def inject_fault() -> Iterator[Callable[..., Injection]]:

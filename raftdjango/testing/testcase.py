@@ -1,169 +1,241 @@
-"""Replication inside Django's `TestCase`, where everything happens in one transaction that never commits.
+"""Runs replicated transactions inside Django's `TestCase`, whose own transaction never commits.
 
-There the blocks that the test case itself opened count as "no transaction", and the release of the first
-savepoint below them as the outermost commit.  Rows stay as SQLite has written them: only what cannot be
-replicated is refused, and a suite takes little longer than on stock SQLite.
+The `atomic()` blocks that the test case has opened count as "no transaction", and the release of
+the first savepoint inside them counts as a commit. Usually the rows stay as SQLite has written
+them, so a suite takes little longer than on stock SQLite. What cannot be replicated is still
+refused.
 
-Where a test verifies replication or injects faults, a write goes the whole way: the journal is collected,
-the savepoint is rolled back, and the applier applies the entry on the very same connection.  Production
-never comes here: only the tests' client can do this.
+If a test verifies replication or injects faults, a write goes the whole way: its journal is
+collected, its savepoint is rolled back, and the applier applies its entry on the same connection.
+
+Outside of a `TestCase`, as in a `TransactionTestCase`, transactions run as in production.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from sqlite3 import IntegrityError
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from raftdjango import entries as writeset
-from raftdjango.backends.sqlite3 import commit
+from raftdjango.applier import Applier, LogEntry
+from raftdjango.backends.sqlite3 import autocommit, transaction
+from raftdjango.backends.sqlite3.freshness import Freshness
 from raftdjango.backends.sqlite3.local_transaction import State
-from raftdjango.backends.sqlite3.writes import capture
+from raftdjango.backends.sqlite3.verdicts import raise_verdict
+from raftdjango.backends.sqlite3.writes import execute_write
+from raftdjango.client import Outcome
 from raftdjango.client.own_writes import note_commit
-from raftdjango.exceptions import CommitUncertain, TransactionConflict
-from raftdjango.sql.classify import Kind
+from raftdjango.entries import Statement, WriteSet, decode_command, encode_command
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from raftdjango.sql.classify import WRITES, Kind, savepoint_name
+from raftdjango.sql.digests import expected_digest
+from raftdjango.testing import injection
 
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.history import Statement
-    from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.client import Outcome
+    from collections.abc import Callable
+
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+    from raftdjango.backends.sqlite3.capture.triggers import Journal
+    from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.client.consistency_levels import Level
+    from raftdjango.entries import ChangeWhere
 
 SAVEPOINT = "raftdjango_nested"
+FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
 
 
-class Nested:
-    """The test case's blocks of one connection, and what is captured below them."""
+def in_test_case(wrapper: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection is inside the `atomic()` blocks of a `TestCase`."""
+    blocks = wrapper.atomic_blocks
+    return bool(blocks) and getattr(blocks[0], "_from_testcase", False)
 
-    def __init__(self, replication: Replication) -> None:
-        self.replication = replication
-        self._owner: Any = None
-        """The `atomic(savepoint=False)` block for which a savepoint of our own is open."""
-        self._kept_rows = False
-        """Whether the block has rows that the journal does not know."""
 
-    def reset(self) -> None:
-        """The transaction is over, or there is a new connection."""
-        self._owner = None
-        self._kept_rows = False
+class TransactionUnderTest(transaction.Transaction):
+    """The transactions of a connection to a test database."""
 
-    @property
-    def active(self) -> bool:
-        """Whether the connection is inside a test case's own atomic blocks."""
-        blocks = self.replication.wrapper.atomic_blocks
-        return bool(blocks) and getattr(blocks[0], "_from_testcase", False)
+    _owner: Any = None
+    """The `atomic(savepoint=False)` block for which this class has opened a savepoint."""
+    _has_kept_rows = False
+    """Whether the open block has written rows that are not in the journal."""
+    _applier: Applier | None = None
 
     @property
-    def keeps_rows(self) -> bool:
-        """Whether rows stay as SQLite writes them now, uncaptured."""
-        return self.active and not self.replication.client.goes_whole_way  # type: ignore[attr-defined]
+    def _in_test_case(self) -> bool:
+        return in_test_case(self.django.wrapper)
 
-    def _own_blocks(self) -> int:
-        """How many of the atomic blocks, from the outside, are the test case's."""
+    @property
+    def _verifies(self) -> bool:
+        return bool(self.django.wrapper.settings_dict["TEST"].get("VERIFY", False))
+
+    @property
+    def _keeps_rows(self) -> bool:
+        """Whether rows stay as SQLite writes them, without capture and applier."""
+        return self._in_test_case and not (
+            self._verifies or injection.are_injected(self.django.alias)
+        )
+
+    @property
+    def takes_locks(self) -> bool:
+        """No other transaction can write while that of a `TestCase` is open."""
+        return not self._in_test_case
+
+    @property
+    def pins_keys(self) -> bool:
+        """Rows that stay are never replayed, so their INSERTs are those of stock Django."""
+        return not self._keeps_rows
+
+    def start_writing(self) -> None:
+        """Take SQLite's own write lock, without the cluster's."""
+        if self.local.state is not State.WRITING:
+            self._replay(writes=True)
+
+    # -- which savepoint stands for the transaction ---------------------------------------------
+
+    def _test_case_blocks(self) -> int:
+        """Return how many of the open `atomic()` blocks, from the outside, are the test case's."""
         count = 0
-        for block in self.replication.wrapper.atomic_blocks:
+        for block in self.django.wrapper.atomic_blocks:
             if not getattr(block, "_from_testcase", False):
                 break
             count += 1
         return count
 
-    def outermost(self) -> str | None:
-        """The savepoint that stands for the transaction; None where none is open."""
-        mine = {
-            str(name).lower()
-            for name in self.replication.wrapper.savepoint_ids[: max(0, self._own_blocks() - 1)]
-        }
-        for name in self.replication.transaction.block.savepoints:
-            if name not in mine:
-                return name
-        return None
+    def _outermost(self) -> str | None:
+        """Return the savepoint that stands for the project's transaction, if one is open."""
+        ids = self.django.wrapper.savepoint_ids[: max(0, self._test_case_blocks() - 1)]
+        of_test_case = {str(name).lower() for name in ids}
+        savepoints = self.progress.history.savepoints
+        return next((name for name in savepoints if name not in of_test_case), None)
 
-    def is_outermost(self, name: str) -> bool:
-        """Whether releasing this savepoint stands for the commit."""
-        return self.active and name == self.outermost()
-
-    def in_autocommit(self) -> bool:
-        """Whether a statement now would be a transaction of its own."""
-        wrapper = self.replication.wrapper
-        return (
-            self.active
-            and len(wrapper.atomic_blocks) == self._own_blocks()
-            and self.outermost() is None
+    def _in_autocommit(self) -> bool:
+        return super()._in_autocommit() or (
+            self._in_test_case
+            and len(self.django.wrapper.atomic_blocks) == self._test_case_blocks()
+            and self._outermost() is None
         )
 
-    def takes_write(self, statement: Statement) -> bool:
-        """Run a write whose rows stay, and return True; or make ready to capture it."""
-        if statement.is_of_rows and self.keeps_rows:
-            self._keep(statement)
-            return True
-        self.replication.transaction.start_writing()
-        self.replication.capture.forget_statements()
-        if self.outermost() is None:  # A block without a savepoint gets one, to be undone to.
-            self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
-            self._owner = self.replication.wrapper.atomic_blocks[self._own_blocks()]
-        return False
-
     def _savepoint(self, kind: Kind, name: str) -> None:
-        if self.replication.capture.connection.in_transaction:  # Else SQLite has undone everything.
-            self.replication.capture.connection.execute(f'{kind.value} "{name}"')
-            self.replication.transaction.note_savepoint(kind, name)
+        if self.local.connection.in_transaction:  # Otherwise SQLite has undone everything.
+            self.local.connection.execute(f'{kind.value} "{name}"')
+            self._note_savepoint(kind, name)
+
+    # -- execute --------------------------------------------------------------------------------
+
+    def _check_and_execute(self, statement: UserStatement) -> None:
+        self.settle(statement.kind)
+        super()._check_and_execute(statement)
+
+    def _execute_in_transaction(self, statement: UserStatement) -> None:
+        if not self._in_test_case:
+            super()._execute_in_transaction(statement)
+            return
+        self.lock.end()  # In the mode IMMEDIATE the test case's BEGIN has taken it.
+        self._perform(statement)
+        if self.local.state is State.READING:
+            self._remember(statement)
+
+    def _perform(self, statement: UserStatement) -> None:
+        if not self._in_test_case:
+            super()._perform(statement)
+        elif statement.is_of_rows and self._keeps_rows:
+            self._keep(statement)
+        else:
+            if statement.kind in WRITES:
+                self._prepare_capture()
+            elif statement.kind is Kind.RELEASE:
+                name = savepoint_name(statement.sql)
+                if name == self._outermost():
+                    # If this fails, the savepoint stays open, and Django rolls back to it.
+                    self._commit_savepoint(name)
+            super()._perform(statement)
+
+    def _prepare_capture(self) -> None:
+        self.start_writing()
+        self.local.capture.forget_statements()
+        if self._outermost() is None:  # A block without a savepoint needs one to be rolled back to.
+            self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
+            self._owner = self.django.wrapper.atomic_blocks[self._test_case_blocks()]
+
+    def _keep(self, statement: UserStatement) -> None:
+        """Execute a write whose rows stay."""
+        self.start_writing()
+        local = self.local
+        local.capture.let_fire(statement.sql)
+        with local.guard.uncaptured():
+            local.run(statement.run)
+        if local.capture.installed:
+            local.capture.clear()  # A later clearing would be undone by a commit that fails.
+        self._has_kept_rows = True
+
+    def _write_in_autocommit(self, statement: UserStatement) -> None:
+        if not self._in_test_case:
+            super()._write_in_autocommit(statement)
+        elif statement.is_of_rows and self._keeps_rows:
+            self._keep(statement)
+            self._commit_kept_rows()
+        elif self._keeps_rows or not autocommit.send(
+            self.local.capture, self.proposer, statement, self._schema_version
+        ):
+            self._commit_single(statement)
+
+    def _schema_version(self) -> int:
+        if not self._in_test_case:
+            return super()._schema_version()
+        self.start_writing()
+        return self.local.snapshot().schema_version
+
+    def _renew(self, wait: Callable[[], object]) -> None:
+        if self._in_test_case:
+            wait()  # The test's own transaction has the latest snapshot.
+        else:
+            super()._renew(wait)
+
+    # -- commit ---------------------------------------------------------------------------------
 
     def settle(self, kind: Kind | None = None) -> None:
-        """Commit what a block without a savepoint wrote, once that block is over.
+        """Commit what a block without a savepoint has written, if that block has ended.
 
-        Nothing tells of its end, so it is done by whatever comes next.
+        Django does not tell the backend of its end, so the next statement, of `kind`, does this.
         """
-        if self._owner is None or self._owner in self.replication.wrapper.atomic_blocks:
+        if self._owner is None or self._owner in self.django.wrapper.atomic_blocks:
             return
         self._owner = None
         if kind is Kind.ROLLBACK_TO:
             return
         try:
-            self.commit(SAVEPOINT, None)
+            self._commit_savepoint(SAVEPOINT)
         except BaseException:
-            # No caller rolls back.
             self._savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
-            self._savepoint(Kind.RELEASE, SAVEPOINT)
             raise
+        finally:
+            self._savepoint(Kind.RELEASE, SAVEPOINT)
 
-    def _keep(self, statement: Statement) -> None:
-        self.replication.transaction.start_writing()
-        local = self.replication.transaction.local
-        local.capture.let_fire(statement.sql)
-        with local.guard.uncaptured():
-            local.run(statement.run)
-        if local.capture.installed:
-            # At once: a commit that fails would undo it.
-            local.capture.clear()
-        self._kept_rows = True
-
-    def autocommit(self, statement: Statement) -> None:
-        """Run a statement as a transaction of its own; again, as in production, when it has lost."""
-        if self.keeps_rows and statement.is_of_rows:
-            self._keep(statement)
-            self._note_kept()
-            return
-        for _ in range(commit.ATTEMPTS_MAX - 1):
+    def _commit_single(self, statement: UserStatement) -> None:
+        """Commit a statement as a transaction of its own, again after each injected conflict."""
+        for _ in range(transaction.ATTEMPTS_MAX - 1):
             try:
-                failure = self._autocommit_once(statement)
+                failure = self._try_single(statement)
                 break
             except TransactionConflict:
-                continue  # Injected, so there is no other transaction to wait for.
+                continue
         else:
-            failure = self._autocommit_once(statement)
+            failure = self._try_single(statement)
         if failure is not None:
             raise failure
 
-    def _autocommit_once(self, statement: Statement) -> IntegrityError | None:
-        transaction, failure = self.replication.transaction, None
-        transaction.start_writing()
-        self.replication.capture.forget_statements()
+    def _try_single(self, statement: UserStatement) -> IntegrityError | None:
+        failure = None
+        self.start_writing()
+        self.local.capture.forget_statements()
         self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
         try:
             try:
-                capture(transaction.local, statement)
+                execute_write(self.local, statement)
             except IntegrityError as error:
-                failure = error  # `OR FAIL` and `executemany()` keep the rows before it.
-            self._apply(SAVEPOINT)
+                failure = error  # `OR FAIL` and `executemany()` keep the rows before the error.
+            self._commit_savepoint(SAVEPOINT)
         except BaseException:
             self._savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
             raise
@@ -171,65 +243,121 @@ class Nested:
             self._savepoint(Kind.RELEASE, SAVEPOINT)
         return failure
 
-    def commit(self, name: str, statement: Statement | None) -> None:
-        """The outermost commit; on failure the savepoint stays open for the caller to roll back."""
-        self._apply(name)
-        if statement is None:
-            self._savepoint(Kind.RELEASE, name)
-        else:
-            self.replication.transaction.local.run(statement.run)
-            self.replication.transaction.note_savepoint(Kind.RELEASE, name)
-
-    def _note_kept(self) -> None:
-        """A transaction whose rows stay is over."""
-        replication = self.replication
-        self._kept_rows = False
-        if self.keeps_rows:
+    def _commit_kept_rows(self) -> None:
+        self._has_kept_rows = False
+        if self._keeps_rows:
             note_commit()
-            replication.freshness.wrote(replication.transaction.block.snapshot.index, monotonic())
-            replication.commits += 1
-            return
-        # A fault was injected since it began: the next commit is to meet it.
-        version = replication.transaction.local.snapshot().schema_version
-        if (beaten := commit.propose(replication, writeset.WriteSet(version, ()))) is not None:
-            raise beaten
+            index = self.progress.history.snapshot.index
+            self.proposer.note_write_set(index, monotonic(), is_applied=True)
+        # A fault was injected after the transaction began, and this commit has to meet it.
+        elif conflict := self._propose(WriteSet(self.local.snapshot().schema_version, ())):
+            raise conflict
 
-    def _apply(self, name: str) -> None:
-        replication, transaction = self.replication, self.replication.transaction
-        if self._kept_rows:
-            self._note_kept()
+    def _commit_savepoint(self, name: str) -> None:
+        """Undo what was written since the savepoint, and have the applier write it again."""
+        local = self.local
+        if self._has_kept_rows:
+            self._commit_kept_rows()
             return
-        if transaction.local.state is not State.WRITING or not replication.capture.length():
-            return  # Nothing has been written.
-        # As of the test's transaction, in which earlier entries were applied already.
-        transaction.block.snapshot = transaction.local.snapshot()
-        write_set = commit.collect(replication, replication.capture.read_journal())
+        if local.state is not State.WRITING or not local.capture.length():
+            return
+        # Earlier entries were applied inside the test's transaction, which moved its snapshot on.
+        self.progress.history.snapshot = local.snapshot()
+        write_set = self._collect(local.capture.read_journal())
         self._savepoint(Kind.ROLLBACK_TO, name)
         if write_set is None:
             return
-        if writeset.Statement in map(type, write_set.operations):
-            replication.capture.drop_triggers()
+        if Statement in map(type, write_set.operations):
+            local.capture.drop_triggers()
         try:
-            if (beaten := commit.propose(replication, write_set)) is not None:
-                raise beaten
+            if conflict := self._propose(write_set):
+                raise conflict
         except CommitUncertain:
-            # Injected.  What was made stays, also if Django rolls back to this savepoint now.
+            # An injected fault may have applied the write. It must outlast Django's rollback.
             self._savepoint(Kind.RELEASE, name)
             self._savepoint(Kind.SAVEPOINT, name)
             raise
 
-    def propose(self, command: bytes) -> Outcome:
-        """Have a command applied on this very connection."""
-        replication = self.replication
-        client: Any = replication.client
-        replication.transaction.start_writing()
-        connection = replication.capture.connection
+    def _collect(self, journal: Journal, condition: ChangeWhere | None = None) -> WriteSet | None:
+        """With `TEST["VERIFY"]`, add a digest of the written tables, which the applier compares."""
+        write_set = super()._collect(journal, condition)
+        if write_set is None or condition is not None or not self._verifies:
+            return write_set
+        with self.local.connection.plain():
+            digest = expected_digest(self.local.connection, write_set)
+        return replace(write_set, expected_digest=digest)
+
+    def _conflict_of(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
+        """Let an injected conflict reach the project's code, although a replay would succeed."""
+        if not isinstance(outcome, injection.InjectedOutcome):
+            return super()._conflict_of(outcome, write_set)
         try:
-            replication.capture.let_rest()
-            with replication.capture.guard.unlocked(), connection.plain():
-                outcome: Outcome = client.propose_nested(connection, command)
-                return outcome
+            raise_verdict(outcome)
+        except TransactionConflict as conflict:
+            if self.progress.single is None:
+                raise
+            return conflict
+        return None
+
+    def roll_back(self) -> None:
+        """End the transaction, together with any block that waits for `settle`."""
+        super().roll_back()
+        self._owner, self._has_kept_rows = None, False
+
+    # -- apply ----------------------------------------------------------------------------------
+
+    def apply_here(self, command: bytes, time_ms: int) -> Outcome:
+        """Apply a command inside the test case's transaction, on this connection."""
+        self.start_writing()
+        capture = self.local.capture
+        try:
+            capture.let_rest()
+            with capture.guard.unlocked(), capture.connection.plain():
+                return injection.apply_or_fail(
+                    self.django.alias,
+                    command,
+                    applied_index=lambda: self.local.snapshot().index,
+                    apply=lambda: self._apply(command, time_ms),
+                    unlock=lambda: None,
+                )
         finally:
-            # The triggers do not tell the applier from the application.
-            replication.capture.clear()
-            replication.capture.schema_changed()
+            # The triggers have captured the applier's writes too.
+            capture.clear()
+            capture.schema_changed()
+
+    def _apply(self, command: bytes, time_ms: int) -> Outcome:
+        connection = self.local.connection
+        if self._applier is None:
+            self._applier = Applier(connection, nested=True, pinning=self.local.capture.pinning)
+        index = self.local.snapshot().index + 1
+        entry = LogEntry(index, 1, time_ms, command)
+        verdict = self._applier.apply_nested(entry)
+        if verdict.message == FOREIGN_KEY_FAILED:
+            # As in any `TestCase`, deferred foreign keys are checked when the test ends.
+            entry = replace(entry, command=_without_foreign_keys(command))
+            connection.execute("DELETE FROM main.raftdjango_outcome WHERE log_index = ?", (index,))
+            connection.execute("UPDATE main.raftdjango_state SET applied_index = ?", (index - 1,))
+            verdict = self._applier.apply_nested(entry)
+        return Outcome(verdict, index, winner_index=index)
+
+
+def _without_foreign_keys(encoded: bytes) -> bytes:
+    command = decode_command(encoded)
+    assert isinstance(command.body, WriteSet)
+    return encode_command(replace(command, body=replace(command.body, foreign_keys_off=True)))
+
+
+class FreshnessUnderTest(Freshness):
+    """Knows that a `TestCase` rolls its entries back, and that no other process adds any."""
+
+    def _note_index(self, index: int) -> None:
+        if not in_test_case(self._django.wrapper):
+            super()._note_index(index)
+
+    def _await_index(self, level: Level, deadline: float, timeout_s: float) -> int:
+        if in_test_case(self._django.wrapper) and (index := self._read_index()) < level.index:
+            raise ClusterUnavailable(
+                f"A read was to show the database as of log index {level.index}, and this test's has "
+                f"come to {index}. No other process writes to it, so it will not come further."
+            )
+        return super()._await_index(level, deadline, timeout_s)

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection
 
-from raftdjango.backends.sqlite3 import autocommit as unexecuted
-from raftdjango.backends.sqlite3 import commit
+from raftdjango.backends.sqlite3 import autocommit
+from raftdjango.backends.sqlite3.proposer import Proposer
+from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.entries import WriteSet
 from tests.backend.helpers import elsewhere
 
@@ -41,14 +42,14 @@ def proposed(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
 
 def _noting(monkeypatch: pytest.MonkeyPatch, note: Callable[[WriteSet], Any]) -> list[Any]:
     seen: list[Any] = []
-    original = commit.propose_body
+    original = Proposer.propose
 
-    def propose_body(replication: Any, body: Any, *args: Any, **kwargs: Any) -> Any:
+    def propose(proposer: Proposer, body: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(body, WriteSet):
             seen.append(note(body))
-        return original(replication, body, *args, **kwargs)
+        return original(proposer, body, *args, **kwargs)
 
-    monkeypatch.setattr(commit, "propose_body", propose_body)
+    monkeypatch.setattr(Proposer, "propose", propose)
     return seen
 
 
@@ -56,7 +57,7 @@ def _noting(monkeypatch: pytest.MonkeyPatch, note: Callable[[WriteSet], Any]) ->
 def never_blind() -> Iterator[None]:
     """Have every write executed locally and captured."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(unexecuted, "_table", lambda *_: None)
+        patch.setattr(autocommit, "target_table", lambda *_: None)
         yield
 
 
@@ -73,13 +74,13 @@ def stored(table: str, key: Any) -> list[Any]:
 
 def overtake(work: Callable[[], Any]) -> None:
     """Have the next transaction lose its locks unawares just before its proposal, and another thread work then."""
-    original = commit.propose
+    original = Transaction._propose
 
-    def propose(replication: Any, write_set: WriteSet) -> Any:
+    def propose(transaction: Transaction, write_set: WriteSet) -> Any:
         patch.undo()
-        replication.client.unlock(replication.transaction.lock.token)
+        transaction.proposer.client.unlock(transaction.lock.token)
         elsewhere(work)
-        return original(replication, write_set)
+        return original(transaction, write_set)
 
     patch = pytest.MonkeyPatch()
-    patch.setattr(commit, "propose", propose)
+    patch.setattr(Transaction, "_propose", propose)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -14,6 +13,7 @@ from django.db import IntegrityError, connection, transaction
 
 from tests.backend.helpers import elsewhere
 from tests.backend.models import Account
+from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -28,7 +28,7 @@ def has_lock() -> bool:
 
 def give_way() -> None:
     """Have the open transaction yield the write lock, as the watchdog does."""
-    connection.replication.transaction.give_way()
+    connection.replication.transaction.yield_lock()
 
 
 def lose_lock() -> None:
@@ -63,7 +63,7 @@ def overtaken(function: Callable[[], Any]) -> Iterator[None]:
 def given_way_at(part: str, *, skip: int = 0) -> Iterator[list[str]]:
     """Another thread has the transaction yield, once, while a statement with `part` in its SQL is executed."""
     own, driver = connection.replication.transaction, connection.connection
-    watchdog = threading.Thread(target=own.give_way)
+    watchdog = threading.Thread(target=own.yield_lock)
     seen: list[str] = []
     met: list[str] = []
 
@@ -113,28 +113,21 @@ def kept_open(
 
     with beside(block) as future:
         try:
-            until(lambda: has_begun.is_set() or future.done())
+            wait_until(lambda: has_begun.is_set() or future.done(), "the other transaction")
             yield go_on.set
         finally:
             go_on.set()
 
 
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
-
-
 def until_wanted() -> None:
     """Wait until another transaction waits for the write lock of this one."""
     client, token = connection.replication.client, connection.replication.transaction.lock.token
-    until(lambda: client.keep(token).wanted)
+    wait_until(lambda: client.keep(token).wanted, "a waiter")
 
 
 def keeper() -> Any:
     """The leader's table of locks."""
-    return connection.replication.client.consensus.leader.locks.keeper
+    return connection.replication.client.cluster.leader.locks.keeper
 
 
 def names() -> list[str]:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection
 
-from raftdjango.backends.sqlite3 import commit, freshness
-from raftdjango.consistency import scopes
+from raftdjango.backends.sqlite3 import freshness, proposer
+from raftdjango.client import consistency_scopes
 from raftdjango.exceptions import ClusterUnavailable
 from tests.backend.helpers import elsewhere
 from tests.backend.models import Account
@@ -68,7 +68,7 @@ class Node:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in (freshness, commit, scopes):
+    for module in (freshness, proposer, consistency_scopes):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(freshness, "_proven", {})
     return clock
@@ -79,8 +79,8 @@ def node(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Node:
     """With one account, `ada`, that has 0; others have set it to 7, which does not show yet."""
     connection.ensure_connection()
     node = Node()
-    monkeypatch.setattr(node.client, "refresh", node.refresh, raising=False)
-    monkeypatch.setattr(node.client, "lock", node.lock, raising=False)
+    monkeypatch.setattr(node.client, "refresh", node.refresh)
+    monkeypatch.setattr(node.client, "lock", node.lock)
     Account.objects.create(name="ada")
     node.behind(lambda: Account.objects.filter(name="ada").update(balance=7))
     return node

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import DEFAULT_DB_ALIAS, connection, connections
 
 from raftdjango.entries import WriteSet, decode_command
-from raftdjango.testing.consensus import Consensus
+from raftdjango.testing.cluster import InProcessCluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -76,7 +76,7 @@ def together(function: Callable[[int], Any], count: int) -> list[Any]:
 @contextmanager
 def entries(alias: str = DEFAULT_DB_ALIAS) -> Iterator[list[WriteSet]]:
     """Collects the write-sets that are applied meanwhile, by whatever connection."""
-    consensus = Consensus.of(str(connections[alias].settings_dict["NAME"]))
+    consensus = InProcessCluster.of(str(connections[alias].settings_dict["NAME"]))
     found: list[WriteSet] = []
     apply_batch = consensus.applier.apply_batch
 

@@ -13,7 +13,6 @@ from django.test import TestCase, TransactionTestCase
 from django.test.utils import isolate_apps
 
 from raftdjango.applier import LogEntry
-from raftdjango.backends.sqlite3 import commit
 from raftdjango.client import Outcome
 from raftdjango.entries import Verdict, VerdictKind
 from raftdjango.exceptions import (
@@ -22,7 +21,8 @@ from raftdjango.exceptions import (
     TransactionConflict,
     TransactionTooLarge,
 )
-from raftdjango.testing import consensus
+from raftdjango.testing import cluster
+from raftdjango.testing.injection import InjectedOutcome
 from tests.backend.helpers import elsewhere, entries, far_key, kinds, raw, together
 from tests.backend.models import Account, Booking, Tag
 
@@ -91,7 +91,7 @@ class TestConflicts(TransactionTestCase):
 
     def test_a_bounded_number_of_times(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(commit, "ATTEMPTS_MAX", 3)
+            patch.setattr("raftdjango.backends.sqlite3.transaction.ATTEMPTS_MAX", 3)
 
             def interfere(call: int) -> None:
                 elsewhere(lambda: Account.objects.filter(name="ada").update(balance=100 + call))
@@ -139,7 +139,7 @@ class TestDeposedLeader(TransactionTestCase):
         def arrive(call: int) -> None:
             if call == 1:
                 patch.setattr(
-                    consensus, "LogEntry", lambda index, _, *rest: LogEntry(index, 2, *rest)
+                    cluster, "LogEntry", lambda index, _, *rest: LogEntry(index, 2, *rest)
                 )
                 elsewhere(meanwhile)
 
@@ -242,7 +242,7 @@ class TestVerdicts(TransactionTestCase):
 
     def raised(self, verdict: Verdict) -> BaseException:
         with (
-            answering(lambda: Outcome(verdict, 10**6, final=True)),
+            answering(lambda: InjectedOutcome(verdict, 10**6)),
             pytest.raises(OperationalError) as caught,
         ):
             with transaction.atomic():

@@ -11,7 +11,7 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3 import history as script
+from raftdjango.backends.sqlite3 import history
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.transaction import transaction_mode
 from tests.backend.block_support import (
@@ -100,7 +100,7 @@ class TestUpgrade(TransactionTestCase):
 
     def test_a_block_with_too_many_reads_to_replay_conflicts(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(script, "STEPS_MAX", 3)
+            patch.setattr(history, "STEPS_MAX", 3)
             with pytest.raises(TransactionConflict), transaction.atomic():
                 for _ in range(4):
                     assert Account.objects.filter(name="bob").exists()
@@ -139,7 +139,7 @@ class TestUpgrade(TransactionTestCase):
     def test_a_block_that_did_too_much_to_be_taken_up_again_loses_nothing_in_silence(self) -> None:
         """Its writes are gone with its transaction, also where no other block has committed."""
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(script, "STEPS_MAX", 3)
+            patch.setattr(history, "STEPS_MAX", 3)
             with pytest.raises(TransactionConflict, match="too many"), transaction.atomic():
                 for number in range(5):
                     Account.objects.create(name=f"new{number}")

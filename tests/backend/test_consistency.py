@@ -10,10 +10,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.test import override_settings
 
-from raftdjango.backends.sqlite3 import commit
+from raftdjango.client.consistency_scopes import in_force
 from raftdjango.client.own_writes import recording
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
-from raftdjango.consistency.scopes import in_force
 from raftdjango.entries import MigrationLock
 from raftdjango.exceptions import ClusterUnavailable
 from tests.backend.consistency_support import Clock, Node, balance, clock, node
@@ -156,8 +155,8 @@ def test_a_lock_proves_nothing(node: Node, clock: Clock) -> None:
     """The node may name the lock's holder before that is applied here."""
     clock.now += 6
     until_ms = connection.replication.client.cluster_time_ms() + 60_000
-    commit.propose_body(connection.replication, MigrationLock(b"another", until_ms))
-    commit.propose_body(connection.replication, MigrationLock(b"another", 0, release=True))
+    connection.replication.proposer.propose(MigrationLock(b"another", until_ms))
+    connection.replication.proposer.propose(MigrationLock(b"another", 0, release=True))
     with bounded(5):
         assert balance() == 7
     assert last_write("default") < applied_index() - 1

@@ -93,7 +93,7 @@ def test_a_lasting_connection_to_a_replaced_file_is_closed_between_requests(
 
 @pytest.mark.django_db
 def test_a_test_case_waits_for_nothing(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clock, "sleep", lambda seconds: pytest.fail("waited"), raising=False)
+    monkeypatch.setattr(clock, "sleep", lambda seconds: pytest.fail("waited"))
     with (
         at_least(10**9, "default"),
         pytest.raises(ClusterUnavailable, match="No other process writes"),

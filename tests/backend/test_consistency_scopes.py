@@ -12,8 +12,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
 from raftdjango.client.consistency_levels import parse_level
+from raftdjango.client.consistency_scopes import in_force
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
-from raftdjango.consistency.scopes import in_force
 from tests.backend.models import Tag
 
 

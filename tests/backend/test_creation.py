@@ -18,7 +18,7 @@ from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.entries import Statement
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.testing import creation
-from raftdjango.testing.consensus import Consensus, InProcessClient
+from raftdjango.testing.cluster import InProcessClient, InProcessCluster
 from tests.backend.helpers import elsewhere, entries, raw
 from tests.backend.models import Account, Tag
 
@@ -91,7 +91,7 @@ class TestTestDatabase(TransactionTestCase):
     def test_no_other_file_is_ever_written_without_its_cluster(self) -> None:
         path = Path(connection.settings_dict["NAME"]).with_name("production.db")
         with pytest.raises(ClusterUnavailable, match=r"production\.db"):
-            Consensus.of(str(path))
+            InProcessCluster.of(str(path))
         assert not path.exists()
 
 

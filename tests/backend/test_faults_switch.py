@@ -11,7 +11,8 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.client import Outcome, connect, use_client
+from raftdjango.backends.sqlite3.replication import substitutes
+from raftdjango.client import Outcome
 from raftdjango.entries import Command, Verdict, VerdictKind, WriteSet
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -19,7 +20,7 @@ from raftdjango.exceptions import (
     ConstraintConflict,
     TransactionConflict,
 )
-from raftdjango.testing.consensus import InProcessClient
+from raftdjango.testing.cluster import InProcessClient
 from raftdjango.testing.faults import (
     FaultNotMet,
     Injection,
@@ -57,7 +58,7 @@ def without_savepoint() -> None:
     with transaction.atomic(savepoint=False):
         Account.objects.filter(name="ada").update(balance=F("balance") + 1)
         Tag.objects.create(slug="in the same block")
-    connection.replication.nested.settle()
+    connection.replication.transaction.settle()
 
 
 def statement() -> None:
@@ -306,17 +307,13 @@ def test_inject_works_in_test_databases_only(db: None) -> None:
         inject(conflict, using="plain"),
     ):
         pass
-    client = connection.replication.client
-    assert isinstance(client, InProcessClient)
-    use_client(DEFAULT_DB_ALIAS, None)
-    connection.replication.forget_client()
-    try:
-        assert not isinstance(connect(DEFAULT_DB_ALIAS), InProcessClient)
+    proposer = connection.replication.proposer
+    assert isinstance(proposer.client, InProcessClient)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delitem(substitutes, DEFAULT_DB_ALIAS)
+        patch.setattr(proposer, "_client", None)
         with pytest.raises(ImproperlyConfigured, match="test databases only"), inject(conflict):
             pass
-    finally:
-        use_client(DEFAULT_DB_ALIAS, InProcessClient)
-        connection.replication.forget_client()
 
 
 def test_an_uncertain_write_that_lost_was_not_made(db: None) -> None:

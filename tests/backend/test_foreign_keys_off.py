@@ -46,7 +46,7 @@ class TestDeferred(TransactionTestCase):
         with transaction.atomic():
             raw("PRAGMA defer_foreign_keys = ON")
             raw("DELETE FROM parent WHERE id = 9")
-            elsewhere(connection.replication.transaction.give_way)
+            elsewhere(connection.replication.transaction.yield_lock)
             self.write()
         assert elsewhere(lambda: raw("SELECT * FROM child")) == [(1, 1)]
 

@@ -8,7 +8,6 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3 import history as script
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind
 from tests.backend.block_support import lock_to_write
@@ -211,7 +210,7 @@ class TestRefused(TransactionTestCase):
         """Whatever the classifier takes it for."""
         unknown = "SELECT 1 /* and */"
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(script, "classify", lambda sql: Kind.READ)
+            patch.setattr("raftdjango.backends.sqlite3.cursor.classify", lambda sql: Kind.READ)
             with pytest.raises(NotReplicable):
                 raw(INSERT)
             with pytest.raises(NotReplicable), transaction.atomic():
@@ -225,9 +224,9 @@ class TestNotReplicableTables(TransactionTestCase):
 
     def make(self, *statements: str) -> None:
         """Past replication, as the applier's own connection could."""
-        from raftdjango.testing.consensus import Consensus
+        from raftdjango.testing.cluster import InProcessCluster
 
-        driver = Consensus.of(str(connection.settings_dict["NAME"])).connection
+        driver = InProcessCluster.of(str(connection.settings_dict["NAME"])).connection
         for statement in statements:
             driver.execute(statement)
 

@@ -181,7 +181,7 @@ class TestEveryInstant(TransactionTestCase):
 
         def disturb() -> None:
             while not is_over.wait(random.uniform(0, 0.03)):
-                own.give_way()
+                own.yield_lock()
                 Tag.objects.create(slug=str(far_key()))
 
         told = {}
@@ -210,7 +210,7 @@ class TestForeignKeysOff(TransactionTestCase):
         def taken_away() -> None:
             original()
             del replication.capture.schema_changed
-            elsewhere(replication.transaction.give_way)
+            elsewhere(replication.transaction.yield_lock)
 
         connection.disable_constraint_checking()
         try:

@@ -120,7 +120,7 @@ def test_at_level_1_a_single_row_is_executed(monkeypatch, proposed):
 def test_a_transaction_that_yields_keeps_its_keys(mine, theirs):
     with transaction.atomic():
         told = {"mine": mine("mine")}
-        connection.replication.transaction.give_way()
+        connection.replication.transaction.yield_lock()
         told["theirs"] = elsewhere(lambda: theirs("theirs"))
         told["later"] = mine("later")
     assert told.items() <= stored().items()
@@ -135,7 +135,7 @@ def test_it_keeps_them_if_a_wrapper_adds_comments_to_its_statements(form):
 
     with connection.execute_wrapper(comment), transaction.atomic():
         told = {"mine": create("mine")}
-        connection.replication.transaction.give_way()
+        connection.replication.transaction.yield_lock()
         told["theirs"] = elsewhere(lambda: create("theirs"))
     assert stored() == told
 
@@ -147,7 +147,7 @@ def test_a_transaction_can_yield_while_a_field_prepares_its_value(monkeypatch):
 
     def pre_save(row, add):
         monkeypatch.undo()
-        elsewhere(replication.transaction.give_way)
+        elsewhere(replication.transaction.yield_lock)
         assert not replication.has_write_lock
         return row.name
 
@@ -177,7 +177,7 @@ def test_after_a_loss_without_warning_a_taken_key_is_a_conflict(way):
 @committed
 def test_keys_lie_behind_all_reserved_ones():
     reserved = create("a") + 1000
-    connection.replication.client.consensus.connection.execute(
+    connection.replication.client.cluster.connection.execute(
         "REPLACE INTO raftdjango_key VALUES ('backend_place', ?)", [reserved]
     )
     assert insert("b", RAW["other case"]) == reserved
@@ -220,7 +220,7 @@ def test_a_row_that_is_created_in_the_midst_of_another(monkeypatch):
         create("a")
         with transaction.atomic():
             create("b")
-            connection.replication.transaction.give_way()
+            connection.replication.transaction.yield_lock()
     assert Place.objects.count() == 2
     assert sorted(OnlyKey.objects.values_list("pk", flat=True)) == inner
 

@@ -139,7 +139,7 @@ def in_a_block(statements: tuple[str, ...], execute: Callable[[str], object]) ->
 def replayed(statements: tuple[str, ...], execute: Callable[[str], object]) -> None:
     for sql in statements:
         execute(sql)
-        connection.replication.transaction.give_way()
+        connection.replication.transaction.yield_lock()
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ import math
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from io import StringIO
 from unittest import mock
 
 import pytest
@@ -17,7 +18,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django.test import TestCase, TransactionTestCase
 
 from raftdjango.backends.sqlite3 import migration_lock
-from raftdjango.backends.sqlite3.migration_lock import HeldLock
+from raftdjango.backends.sqlite3.migration_lock import MigrationLease
 from raftdjango.entries import Statement, WriteSet, decode_command
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
 from tests.backend.helpers import elsewhere, raw, together
@@ -33,7 +34,7 @@ def lock_row() -> list[tuple[object, ...]]:
 
 class TestLock(TransactionTestCase):
     def test_one_at_a_time(self) -> None:
-        mine, other = HeldLock(connection.replication), HeldLock(connection.replication)
+        mine, other = MigrationLease(connection.replication), MigrationLease(connection.replication)
         assert mine.take()
         assert not other.take()
         mine.renew()
@@ -67,11 +68,11 @@ class TestLock(TransactionTestCase):
     def test_migrate_without_a_raftnode_fails_in_one_line(self) -> None:
         """The operator gets one line, not a traceback."""
 
-        def refuse(lock: HeldLock) -> bool:
+        def refuse(lock: MigrationLease) -> bool:
             raise ClusterUnavailable("Nothing was written: no raftnode answers")
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(HeldLock, "take", refuse)
+            patch.setattr(MigrationLease, "take", refuse)
             with pytest.raises(CommandError, match="no raftnode answers"):
                 call_command("migrate", verbosity=0)
 
@@ -112,7 +113,7 @@ class TestLock(TransactionTestCase):
         assert len(worked) == 1
 
     def test_a_waiting_migrate_names_the_locks_holder(self) -> None:
-        other, told = HeldLock(connection.replication), []
+        other, told = MigrationLease(connection.replication), []
         assert other.take()
 
         def on_wait(holder: str) -> None:
@@ -127,7 +128,7 @@ class TestLock(TransactionTestCase):
         assert told == [f"n1 (process {os.getpid()})"]
 
     def test_a_long_migration_keeps_it(self) -> None:
-        def until(mine: HeldLock) -> int:
+        def until(mine: MigrationLease) -> int:
             ((holder, until_ms),) = raw(
                 "SELECT holder, until_ms FROM raftdjango_lock WHERE name != 'level'"
             )
@@ -233,4 +234,6 @@ def is_all_statements(write_set: WriteSet) -> bool:
 
 class TestInATestCase(TestCase):
     def test_migrate_runs_nested(self) -> None:
-        call_command("migrate", verbosity=0)
+        output = StringIO()
+        call_command("migrate", stdout=output)
+        assert "No migrations to apply" in output.getvalue()

@@ -14,7 +14,7 @@ from django.db import connection, migrations, transaction
 from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3 import migration_lock
-from raftdjango.backends.sqlite3.migration_lock import HeldLock
+from raftdjango.backends.sqlite3.migration_lock import MigrationLease
 from raftdjango.entries import MigrationLock, WriteSet, decode_command
 from raftdjango.exceptions import MigrationLockLost
 from tests.backend.helpers import elsewhere, raw
@@ -94,7 +94,7 @@ class TestFence(TransactionTestCase):
             ),
         ):
             same()
-        assert connection.replication.fence == b""
+        assert connection.replication.proposer.fence == b""
 
     def amounts(self) -> list[int]:
         return list(Booking.objects.order_by("pk").values_list("amount", flat=True))
@@ -150,7 +150,7 @@ class TestFence(TransactionTestCase):
         assert raw(RECORDED) == [(1,)]
 
     def have_the_lock_for_a_while(self) -> None:
-        other = HeldLock(connection.replication)
+        other = MigrationLease(connection.replication)
         wait_until(other.take, "the lock")
         other.release()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.db import IntegrityError, connection, transaction
@@ -21,14 +22,13 @@ class TestNested(TestCase):
     def setUp(self) -> None:
         client = connection.replication.client
         self.found: list[Any] = []
-        original = client.propose_nested
+        original = client.propose
 
-        def noting(connection: Any, command: bytes) -> Any:
+        def noting(proposal_id: bytes, command: bytes, **how: Any) -> Any:
             self.found.append(decode_command(command).body)
-            return original(connection, command)
+            return original(proposal_id, command, **how)
 
-        client.propose_nested = noting
-        self.addCleanup(delattr, client, "propose_nested")
+        self.enterContext(mock.patch.object(client, "propose", noting))
 
     def kinds(self) -> list[list[str]]:
         return [kinds(each) for each in self.found]
@@ -156,11 +156,13 @@ class TestVerifyMode(TestCase):
     def test_a_lost_change_fails(self) -> None:
         """What capture misses is found by the applier."""
         from raftdjango.applier import VerificationFailed
-        from raftdjango.backends.sqlite3 import commit
+        from raftdjango.backends.sqlite3.capture.journal import operations
 
         with pytest.MonkeyPatch.context() as patch:
-            original = commit.operations
-            patch.setattr(commit, "operations", lambda journal: list(original(journal))[:-1])
+            patch.setattr(
+                "raftdjango.backends.sqlite3.transaction.operations",
+                lambda journal: list(operations(journal))[:-1],
+            )
             with pytest.raises(VerificationFailed), transaction.atomic():
                 Account.objects.create(name="ada")
                 Account.objects.create(name="bob")

@@ -11,7 +11,6 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3 import commit
 from tests.backend.helpers import elsewhere, entries, kinds, raw
 
 if TYPE_CHECKING:
@@ -37,7 +36,7 @@ def drop() -> None:
 @pytest.fixture(autouse=True)
 def no_repetition(monkeypatch: pytest.MonkeyPatch) -> None:
     """No other connection writes, so that a conflict is one for ever."""
-    monkeypatch.setattr(commit, "ATTEMPTS_MAX", 1)
+    monkeypatch.setattr("raftdjango.backends.sqlite3.transaction.ATTEMPTS_MAX", 1)
 
 
 class TestSelfReference(TransactionTestCase):

@@ -6,12 +6,12 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import commit
-from raftdjango.backends.sqlite3 import large_inserts as pieces
+from raftdjango.backends.sqlite3 import large_inserts
+from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.client.own_writes import recording
 from raftdjango.entries import Stage, Unstage
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
-from raftdjango.testing.consensus import InProcessClient
+from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import serializable
 from tests.backend.blind_support import committed
 from tests.backend.helpers import elsewhere, raw
@@ -22,23 +22,23 @@ pytestmark = committed
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch):
-    monkeypatch.setattr(pieces, "PIECE_ROWS", 3)
+    monkeypatch.setattr(large_inserts, "PIECE_ROWS", 3)
 
 
 @pytest.fixture
 def after_first(monkeypatch):
     """Has something happen after the first command of a kind."""
-    original = pieces._propose
+    original = large_inserts._propose
 
     def arrange(kind, work):
         def propose(client, body, timeout_s):
             verdict = original(client, body, timeout_s)
             if isinstance(body, kind):
-                monkeypatch.setattr(pieces, "_propose", original)
+                monkeypatch.setattr(large_inserts, "_propose", original)
                 work()
             return verdict
 
-        monkeypatch.setattr(pieces, "_propose", propose)
+        monkeypatch.setattr(large_inserts, "_propose", propose)
 
     return arrange
 
@@ -88,9 +88,9 @@ def test_one_statement_of_many_short_rows_travels_in_pieces(proposed):
 
 
 def test_long_rows_make_short_pieces(monkeypatch):
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 100)
+    monkeypatch.setattr(large_inserts, "PIECE_BYTES", 100)
     rows = tuple(("x" * length,) for length in (200, 60, 60, 1, 1, 1, 1))
-    assert [len(piece.rows) for piece in pieces._cut(rows, 0)] == [1, 2, 3, 1]
+    assert [len(piece.rows) for piece in large_inserts._cut(rows, 0)] == [1, 2, 3, 1]
 
 
 def test_an_insert_that_ignores_conflicts_travels_whole(proposed):
@@ -143,10 +143,10 @@ def test_doubt_about_a_piece_is_no_doubt_about_the_transaction(after_first):
 
 def test_doubt_about_the_write_set_reaches_the_caller(monkeypatch):
     """Told that nothing was written, it would insert the rows twice."""
-    send = commit.propose_body
+    send = Proposer.propose
     with monkeypatch.context() as patch:
         patch.setattr(
-            commit, "propose_body", lambda *args, **kwargs: (send(*args, **kwargs), uncertain())
+            Proposer, "propose", lambda *args, **kwargs: (send(*args, **kwargs), uncertain())
         )
         with pytest.raises(CommitUncertain):
             create()
@@ -155,11 +155,11 @@ def test_doubt_about_the_write_set_reaches_the_caller(monkeypatch):
 
 def test_pieces_that_were_pruned_are_sent_again_with_the_same_keys(after_first, monkeypatch):
     def lose_the_first(client, staged):
-        monkeypatch.setattr(pieces, "stage", stage)
+        monkeypatch.setattr(large_inserts, "stage", stage)
         stage(client, staged[1:])
 
-    stage = pieces.stage
-    monkeypatch.setattr(pieces, "stage", lose_the_first)
+    stage = large_inserts.stage
+    monkeypatch.setattr(large_inserts, "stage", lose_the_first)
     after_first(Unstage, lambda: elsewhere(lambda: Account.objects.create(name="other")))
     made = create()
     assert list(Account.objects.exclude(name="other").order_by("pk")) == made

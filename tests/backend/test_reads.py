@@ -6,7 +6,7 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3 import iterator as chunks
+from raftdjango.backends.sqlite3 import iterator
 from raftdjango.exceptions import TransactionConflict
 from tests.backend.block_support import meanwhile
 from tests.backend.helpers import elsewhere, raw
@@ -51,12 +51,15 @@ class TestIterator(TransactionTestCase):
         Account.objects.bulk_create([Account(name=f"{n:03}") for n in range(10)])
 
     def test_rows_saved_while_iterating_are_seen(self) -> None:
+        seen = 0
         for account in Account.objects.order_by("name").iterator(chunk_size=2):
             account.balance = 5
             account.save()
             assert Account.objects.get(pk=account.pk).balance == 5
+            seen += 1
             # So are they by another iteration.
             assert next(Account.objects.filter(pk=account.pk).iterator()).balance == 5
+        assert seen == 10
 
     def test_an_iterator_does_not_hold_the_connections_snapshot(self) -> None:
         rows = Account.objects.order_by("name").iterator(chunk_size=2)
@@ -87,7 +90,7 @@ class TestIterator(TransactionTestCase):
 
     def test_an_iterator_in_a_block_spills_many_rows_to_a_file(self) -> None:
         with pytest.MonkeyPatch.context() as patch, transaction.atomic():
-            patch.setattr(chunks, "ROWS_IN_MEMORY_MAX", 3)
+            patch.setattr(iterator, "ROWS_IN_MEMORY_MAX", 3)
             Account.objects.create(name="mine")
             found = [account.name for account in Account.objects.order_by("name").iterator()]
             assert found == [f"{n:03}" for n in range(10)] + ["mine"]
@@ -100,7 +103,7 @@ class TestIterator(TransactionTestCase):
     def test_an_iterator_in_a_block_is_a_read_that_must_hold(self) -> None:
         for rows_in_memory in (3, 1000):
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(chunks, "ROWS_IN_MEMORY_MAX", rows_in_memory)
+                patch.setattr(iterator, "ROWS_IN_MEMORY_MAX", rows_in_memory)
                 with transaction.atomic():
                     list(Account.objects.filter(name__lt="004").iterator())
                     meanwhile(lambda: Account.objects.filter(name="009").update(balance=7))

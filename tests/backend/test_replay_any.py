@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from raftdjango.client import Outcome
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.testing.consensus import InProcessClient
+from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode
 from tests.backend.block_support import give_way, given_way_at, lose_lock
 from tests.backend.helpers import elsewhere, far_key

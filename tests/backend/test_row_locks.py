@@ -24,10 +24,10 @@ from tests.backend.block_support import (
     meanwhile,
     names,
     overtaken,
-    until,
 )
 from tests.backend.helpers import elsewhere, entries, raw, together
 from tests.backend.models import Account, Booking, Tag
+from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -91,7 +91,7 @@ def test_a_block_waits_for_the_row_without_the_write_lock_and_reads_what_was_mad
         return key
 
     with kept("ada") as go_on, beside(block) as waiter:
-        until(lambda: keeper().rows.rows_asked)
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
         create("dora")
         go_on()
     assert (balance(), Account.objects.get(name="carl").pk) == (2, waiter.result())
@@ -106,7 +106,7 @@ def test_a_writer_of_a_locked_row_waits_and_keeps_its_keys():
         return key
 
     with kept("ada") as go_on, beside(block) as writer:
-        until(lambda: keeper().rows.rows_asked)
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
         create("dora")
         assert names() == ["ada", "bob", "dora"]
         go_on()
@@ -121,7 +121,7 @@ def test_a_writer_that_has_read_a_locked_row_loses_no_update():
 
     made: list[int] = []
     with kept("ada") as go_on, beside(block):
-        until(lambda: keeper().rows.rows_asked)
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
         go_on()
     assert balance() == 1 + len(made)
 
@@ -139,7 +139,7 @@ WRITES: dict[str, Callable[[int], Any]] = {
 def test_a_single_write_waits_as_well(name):
     key = Account.objects.get(name="ada").pk
     with kept("ada") as go_on, beside(lambda: WRITES[name](key)):
-        until(lambda: keeper().rows.rows_asked)
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
         go_on()
     assert balance() == 11
 
@@ -298,7 +298,7 @@ def test_a_writer_of_a_locked_row_is_told_its_count_after_the_wait(deletes):
         return waiting._raw_delete("default") if deletes else waiting.update(name="eve")
 
     with kept("ada") as go_on, beside(block) as writer:
-        until(lambda: keeper().rows.rows_asked)
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
         go_on()
     assert (writer.result(), names(), balance()) == (0, ["ada", "bob"], 1)
 

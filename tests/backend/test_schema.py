@@ -274,7 +274,7 @@ class TestQuotedName(TransactionTestCase):
         Quoted.objects.create(name="blind")
         with transaction.atomic():
             mine = Quoted.objects.create(name="mine")
-            connection.replication.transaction.give_way()
+            connection.replication.transaction.yield_lock()
             theirs = elsewhere(lambda: Quoted.objects.create(name="theirs"))
         assert (mine.pk, theirs.pk) == (2, 3)
         assert Quoted.objects.get(pk=2).name == "mine"

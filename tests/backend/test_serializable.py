@@ -239,7 +239,6 @@ def test_functions_whose_body_would_run_outside_are_refused():
 
 @pytest.mark.django_db(transaction=True, databases=["default"])
 def test_a_database_that_is_not_replicated(monkeypatch):
-    monkeypatch.delattr(type(connections["default"]), "replication", raising=False)
     monkeypatch.delattr(connections["default"], "replication")
     with pytest.raises(Exception, match="is for replicated databases, and 'default' is none"):
         serializable().__enter__()

@@ -39,7 +39,7 @@ def interrupt(files: tuple[str, ...], calls: int, handler=fail) -> list[str]:
 
 
 class TestSignals(TransactionTestCase):
-    FILES = "transaction.py", "local.py", "keys.py", "replication.py", "write_lock.py"
+    FILES = "transaction.py", "keys.py", "replication.py", "write_lock.py", "django_state.py"
 
     def setUp(self) -> None:
         self.key = Account.objects.create(name="ada").pk

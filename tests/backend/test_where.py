@@ -32,7 +32,7 @@ from django.test.utils import isolate_apps
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.backends.sqlite3.autocommit import DELETED_ROWS_MIN
+from raftdjango.backends.sqlite3.large_deletes import DELETED_ROWS_MIN
 from raftdjango.exceptions import TransactionConflict
 from tests.backend.blind_models import Everything, NamedKey, Place, Visit
 from tests.backend.blind_support import both_ways, committed, never_blind, overtake

@@ -13,8 +13,7 @@ from django.db import connection, connections, models, transaction
 from django.db.models import Count, F, Max
 from django.test.utils import isolate_apps
 
-from raftdjango.backends.sqlite3 import history as script
-from raftdjango.backends.sqlite3 import modes, write_lock
+from raftdjango.backends.sqlite3 import history, modes, write_lock
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable, TransactionConflict
 from raftdjango.transaction import atomic_retry, transaction_mode
 from tests.backend.block_support import (
@@ -31,11 +30,11 @@ from tests.backend.block_support import (
     meanwhile,
     names,
     overtaken,
-    until,
     until_wanted,
 )
 from tests.backend.helpers import elsewhere, raw, together
 from tests.backend.models import Account, Booking, Tag
+from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -281,7 +280,7 @@ def test_a_conflict_names_the_mode_that_would_have_waited(mode, advice):
 
 
 def test_a_holder_may_read_more_than_can_be_replayed_before_it_writes(monkeypatch):
-    monkeypatch.setattr(script, "STEPS_MAX", 3)
+    monkeypatch.setattr(history, "STEPS_MAX", 3)
     with transaction.atomic(), transaction.atomic():
         for _ in range(5):
             names()
@@ -450,7 +449,10 @@ def test_a_busy_holder_yields_at_its_limit_and_goes_on():
     with limited(), transaction.atomic():
         bob = create("bob")
         with beside(lambda: Tag.objects.create(slug="x")) as other:
-            until(lambda: Account.objects.filter(pk=bob.pk).exists() and other.done())
+            wait_until(
+                lambda: Account.objects.filter(pk=bob.pk).exists() and other.done(),
+                "the other write",
+            )
     assert keys()["bob"] == bob.pk
 
 
@@ -536,7 +538,7 @@ def test_a_conflict_leaves_no_atomic_block_open_with_autocommit_off():
     transaction.set_autocommit(False)
     try:
         Account.objects.filter(pk=Account.objects.get(name="eve").pk).update(balance=1)
-        connection.replication.transaction.give_way()
+        connection.replication.transaction.yield_lock()
         elsewhere(lambda: Account.objects.filter(name="eve").update(balance=2))
         for _ in range(2):
             with pytest.raises(TransactionConflict), transaction.atomic():

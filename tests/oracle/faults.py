@@ -98,7 +98,7 @@ class Faults:
             token = transaction.lock.token
             self._happened.append(f"{kind if token else 'idle ' + kind} {where}")
             if kind == "yield":
-                transaction.give_way()
+                transaction.yield_lock()
             elif token:
                 with suppress(OperationalError):  # Its node may be down.
                     self._replication.client.unlock(token)

@@ -6,20 +6,20 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from raftdjango.backends.sqlite3 import commit, history
+from raftdjango.backends.sqlite3 import history, proposer
 from raftdjango.entries import WriteSet
 
 
 def no_reads() -> None:
     """A write-set does not say which state it was made on."""
-    encode = commit.encode_command
+    encode = proposer.encode_command
 
     def without_reads(command: Any, **options: Any) -> bytes:
         if isinstance(command.body, WriteSet):
             command = replace(command, body=replace(command.body, reads=None))
         return encode(command, **options)
 
-    mock.patch.object(commit, "encode_command", without_reads).start()
+    mock.patch.object(proposer, "encode_command", without_reads).start()
 
 
 def careless_replay() -> None:

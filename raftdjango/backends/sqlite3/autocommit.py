@@ -11,9 +11,8 @@ import re
 import sqlite3
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.backends.sqlite3 import commit
-from raftdjango.backends.sqlite3 import large_inserts as pieces
-from raftdjango.backends.sqlite3.blind import by_key as blind
+from raftdjango.backends.sqlite3 import explain, large_inserts
+from raftdjango.backends.sqlite3.blind import by_key
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
 from raftdjango.backends.sqlite3.blind.by_key import (
     NAME,
@@ -23,93 +22,64 @@ from raftdjango.backends.sqlite3.blind.by_key import (
     size_of,
 )
 from raftdjango.backends.sqlite3.capture.guard import PRODUCT_PREFIX
-from raftdjango.backends.sqlite3.capture.tables import quote
 from raftdjango.backends.sqlite3.cursor import Unexecuted
+from raftdjango.backends.sqlite3.verdicts import raise_verdict
 from raftdjango.client import LockedOut
 from raftdjango.entries import WHERE_LEVEL, BlindInsert, ChangeWhere, VerdictKind, WriteSet
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql import explain
+from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftdjango.backends.sqlite3.blind.by_key import BlindOperation, Quoted
-    from raftdjango.backends.sqlite3.history import Statement
-    from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.backends.sqlite3.capture.triggers import Capture
+    from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.entries import Value, Verdict
 
 KEYS_LEVEL = 2
 """From this level on, the applier chooses keys."""
-DELETED_ROWS_MIN = 500
-"""From so many rows on, `QuerySet.delete()` sends its condition."""
 SQLITES_OWN = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
 """The functions and collations that a condition may use, if the project has not replaced them."""
 
 _TARGET = re.compile(rf"(INSERT) INTO ({NAME})|(UPDATE) ({NAME})|(DELETE) FROM ({NAME})")
-_ACTIONS_SQL = (
-    "SELECT 1 FROM main.sqlite_master AS m, pragma_foreign_key_list(m.name) AS f"
-    " WHERE m.type = 'table' AND f.\"table\" = ? COLLATE NOCASE AND f.on_delete != 'NO ACTION'"
-)
 
 
-def send(replication: Replication, statement: Statement) -> bool:
-    """Have the appliers execute the statement; return False if the worker has to execute it."""
-    capture, nested = replication.capture, replication.nested
-    if nested.keeps_rows or not _TARGET.match(statement.sql) or not capture.minds_foreign_keys():
+def send(
+    capture: Capture,
+    proposer: Proposer,
+    statement: UserStatement,
+    schema_version: Callable[[], int],
+) -> bool:
+    """Have the appliers execute the statement. Return False if the worker has to execute it."""
+    if not _TARGET.match(statement.sql) or not capture.minds_foreign_keys():
         return False
-    if nested.active:
-        replication.transaction.start_writing()
-        version = replication.transaction.local.snapshot().schema_version
-    else:
-        version = capture.follow_version(replication.transaction.local.snapshot)
-    operations = _operations(replication, statement)
+    version = schema_version()
+    operations = _operations(capture, proposer, statement)
     if not operations:
         return False
     try:
-        outcome = commit.propose_body(
-            replication, WriteSet(version, operations), may_send_back=True
-        )
+        outcome = proposer.propose(WriteSet(version, operations), may_send_back=True)
     except LockedOut:
         return False  # It joins the queue, where it can wait for as long as it takes.
     verdict = outcome.verdict
     if verdict.kind is VerdictKind.CONFLICT and isinstance(operations[0], ChangeWhere):
         # A schema that has moved is no reason to send every row.
-        return verdict.message == "schema" and send(replication, statement)
+        return verdict.message == "schema" and send(capture, proposer, statement, schema_version)
     if verdict.kind is VerdictKind.CONFLICT and verdict.message == "schema":
         return False
     if verdict.kind is VerdictKind.OPERATIONAL_ERROR and not isinstance(operations[0], BlindInsert):
-        return (
-            False  # The appliers cannot read a row with text that is no UTF-8.  A transaction can.
-        )
-    commit.raise_verdict(outcome)
-    _answer(replication, statement, operations, verdict)
+        # The appliers cannot read a row with text that is not UTF-8, but a transaction can.
+        return False
+    raise_verdict(outcome)
+    _answer(capture, statement, operations, verdict)
     return True
 
 
-def large_delete(replication: Replication, statement: Statement) -> ChangeWhere | None:
-    """Count the rows of a DELETE in a transaction; if they are many and it cannot fail, answer it with their number."""
-    capture = replication.capture
-    quoted = _table(replication, statement) if capture.is_current else None
-    change = None if quoted is None else _change_where(replication, quoted, statement)
-    if change is None or not capture.minds_foreign_keys():
-        return None
-    rows = f"FROM {quote(change.table.name)} {change.sql}"
-    count = f"SELECT count(*) FROM (SELECT 1 {rows} LIMIT ?)"
-    for most in (DELETED_ROWS_MIN, -1):
-        ((found,),) = capture.connection.rows(count, (*change.parameters, most))
-        if found < DELETED_ROWS_MIN:
-            return None
-    program = explain.program(capture, f"DELETE {rows}", change.parameters)
-    checks_at_once = any(
-        opcode == "FkCounter" and not deferred for _, opcode, deferred, *_ in program
-    )
-    if checks_at_once or capture.connection.rows(_ACTIONS_SQL, (change.table.name,)):
-        return None
-    statement.cursor.answer_unexecuted(Unexecuted(found))
-    return change
-
-
-def _table(replication: Replication, statement: Statement) -> Quoted | None:
+def target_table(capture: Capture, statement: UserStatement) -> Quoted | None:
     """The table that the statement writes, if the appliers would do just what SQLite does here."""
-    capture, target = replication.capture, _TARGET.match(statement.sql)
+    target = _TARGET.match(statement.sql)
     if (
         target is None
         or statement.many
@@ -119,12 +89,11 @@ def _table(replication: Replication, statement: Statement) -> Quoted | None:
         return None
     verb, name = filter(None, target.groups())
     if (verb, name) not in capture.unexecuted:
-        capture.unexecuted[verb, name] = _read_table(replication, verb, names_in(name)[0])
+        capture.unexecuted[verb, name] = _read_table(capture, verb, names_in(name)[0])
     return capture.unexecuted[verb, name]
 
 
-def _read_table(replication: Replication, verb: str, name: str) -> Quoted | None:
-    capture = replication.capture
+def _read_table(capture: Capture, verb: str, name: str) -> Quoted | None:
     try:
         spec, project = capture.spec(name), capture.project
     except NotReplicable:
@@ -149,38 +118,40 @@ def _read_table(replication: Replication, verb: str, name: str) -> Quoted | None
             return None
     except sqlite3.Error:
         return None  # Executing it will show the error.
-    return blind.Quoted(spec)
+    return by_key.Quoted(spec)
 
 
-def _operations(replication: Replication, statement: Statement) -> tuple[BlindOperation, ...]:
-    quoted = _table(replication, statement)
+def _operations(
+    capture: Capture, proposer: Proposer, statement: UserStatement
+) -> tuple[BlindOperation, ...]:
+    quoted = target_table(capture, statement)
     if quoted is None:
         return ()
     sql, params = statement.sql, statement.params
     if sql.startswith("INSERT"):
-        return _inserts(replication, quoted, statement)
-    by_key = blind.update_operation if sql.startswith("UPDATE") else blind.delete_operation
-    operation = by_key(quoted, sql, params) or _change_where(replication, quoted, statement)
+        return _inserts(proposer, quoted, statement)
+    operation_of = by_key.update_operation if sql.startswith("UPDATE") else by_key.delete_operation
+    operation = operation_of(quoted, sql, params) or by_condition(
+        capture, proposer, quoted, statement
+    )
     return () if operation is None else (operation,)
 
 
-def _change_where(
-    replication: Replication, quoted: Quoted, statement: Statement
+def by_condition(
+    capture: Capture, proposer: Proposer, quoted: Quoted, statement: UserStatement
 ) -> ChangeWhere | None:
-    if replication.client.level() < WHERE_LEVEL or replication.capture.connection.overrides(
-        SQLITES_OWN
-    ):
+    if proposer.client.level() < WHERE_LEVEL or capture.connection.overrides(SQLITES_OWN):
         return None
     return change_where(quoted, statement.sql, statement.params)
 
 
 def _inserts(
-    replication: Replication, quoted: Quoted, statement: Statement
+    proposer: Proposer, quoted: Quoted, statement: UserStatement
 ) -> tuple[BlindInsert, ...]:
     insert, params, spec = read_insert(statement.sql), statement.params, quoted.spec
     if insert is None or len(params) != insert.rows * len(insert.columns):
         return ()
-    if not spec.types.keys() >= set(insert.returning) or pieces.is_large(
+    if not spec.types.keys() >= set(insert.returning) or large_inserts.is_large(
         insert.rows, size_of(params)
     ):
         return ()
@@ -189,10 +160,10 @@ def _inserts(
         return ()
     operations = []
     for start in range(0, len(params), width):
-        operation = blind.insert_operation(
+        operation = by_key.insert_operation(
             shape, params[start : start + width], _asked(quoted, insert)
         )
-        if operation is None or (operation.without_key and replication.client.level() < KEYS_LEVEL):
+        if operation is None or (operation.without_key and proposer.client.level() < KEYS_LEVEL):
             return ()
         operations.append(operation)
     return tuple(operations)
@@ -205,8 +176,8 @@ def _asked(quoted: Quoted, insert: Insert) -> tuple[str, ...]:
 
 
 def _answer(
-    replication: Replication,
-    statement: Statement,
+    capture: Capture,
+    statement: UserStatement,
     operations: tuple[BlindOperation, ...],
     verdict: Verdict,
 ) -> None:
@@ -215,7 +186,7 @@ def _answer(
     if insert is None:
         statement.cursor.answer_unexecuted(Unexecuted(verdict.row_count))
         return
-    (first, *_), spec = operations, replication.capture.spec(insert.table)
+    (first, *_), spec = operations, capture.spec(insert.table)
     assert isinstance(first, BlindInsert)
     names = [*(first.table.columns[place] for place in first.returning), *first.returning_names]
     stored = [dict(zip(names, row, strict=True)) for row in verdict.rows]
@@ -230,7 +201,7 @@ def _answer(
 
 def _converted(value: Value, declared_type: str) -> Any:
     """A stored value as the driver gives it for a column of that declared type."""
-    convert = blind.converter(declared_type)
+    convert = by_key.converter(declared_type)
     if value is None or convert is None:
         return value
     return convert(value if isinstance(value, bytes) else str(value).encode())

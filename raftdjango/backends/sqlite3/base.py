@@ -15,6 +15,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
 from django.db.backends.sqlite3 import base as sqlite3
 from django.db.backends.utils import debug_transaction
+from django.utils.functional import classproperty
+from django.utils.module_loading import import_string
 
 from raftdjango.backends.sqlite3 import forking
 from raftdjango.backends.sqlite3.client import DatabaseClient
@@ -28,12 +30,10 @@ from raftdjango.backends.sqlite3.iterator import (
     SpillingCursor,
 )
 from raftdjango.backends.sqlite3.operations import DatabaseOperations
-from raftdjango.backends.sqlite3.replication import Replication
+from raftdjango.backends.sqlite3.replication import Replication, check_installed
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
-from raftdjango.client import check_installed
 from raftdjango.conf import missing_folder
 from raftdjango.sql.classify import Kind, classify
-from raftdjango.testing.creation import DatabaseCreation
 
 T = TypeVar("T", bound=LockedConnection)
 
@@ -108,7 +108,7 @@ class ReplicatedDatabaseWrapperMixin:
     def replicated_cursor(self, factory: type[ReplicatedCursor]) -> ReplicatedCursor:
         """A cursor of that kind, on the present connection."""
         cursor = self.connection.cursor(factory=factory)  # type: ignore[attr-defined]
-        cursor.transaction = self.replication.transaction
+        cursor.execute_statement = self.replication.transaction.execute
         return cursor  # type: ignore[no-any-return]
 
     def chunked_cursor(self) -> Any:
@@ -146,6 +146,22 @@ class ReplicatedDatabaseWrapperMixin:
         self._chunk_pool.close()
         super()._close()  # type: ignore[misc]
 
+    def forget_parent(self: Any) -> None:
+        """In a forked child, close all that is the parent's. An open transaction is lost here."""
+        connection, self.connection = self.connection, None
+        self.replication.detach(in_child=True)
+        path = str(self.settings_dict["NAME"])
+        pool, self._chunk_pool = self._chunk_pool, ChunkPool()
+        pool.close()
+        for cursor in list(pool.lent):
+            forking.close_inherited(cursor.connection, path, cursor)
+        self.run_on_commit = []
+        if self.in_atomic_block:
+            # Django does the same when a connection is closed inside `atomic()`.
+            self.closed_in_transaction = self.needs_rollback = True
+        if connection is not None:
+            forking.close_inherited(connection, path)
+
     # -- transactions ---------------------------------------------------------------------------
 
     def _set_autocommit(self, autocommit: bool) -> None:  # noqa: FBT001 - Django's signature
@@ -159,11 +175,12 @@ class ReplicatedDatabaseWrapperMixin:
 
     def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:  # noqa: FBT001
         """As Django's, which executes BEGIN here for `atomic()`; projects replace the method that does."""
-        before, self.replication.beginning = self.replication.beginning, not autocommit
+        django = self.replication.django
+        before, django.is_beginning = django.is_beginning, not autocommit
         try:
             super().set_autocommit(autocommit, *args, **kwargs)  # type: ignore[misc]
         finally:
-            self.replication.beginning = before
+            django.is_beginning = before
 
     def _commit(self) -> None:
         if self.connection is not None:  # type: ignore[attr-defined]
@@ -197,11 +214,6 @@ class ReplicatedDatabaseWrapperMixin:
         super().set_rollback(rollback)  # type: ignore[misc]
         self._asked_to_roll_back = rollback
 
-    def check_constraints(self, table_names: Any = None) -> None:
-        """As Django does; a `TestCase` calls this at its end, when nothing may be left unproposed."""
-        self.replication.nested.settle()
-        super().check_constraints(table_names)  # type: ignore[misc]
-
 
 class DatabaseWrapper(ReplicatedDatabaseWrapperMixin, sqlite3.DatabaseWrapper):
     """`django.db.backends.sqlite3`, replicated."""
@@ -209,6 +221,10 @@ class DatabaseWrapper(ReplicatedDatabaseWrapperMixin, sqlite3.DatabaseWrapper):
     display_name = "SQLite (replicated)"
     SchemaEditorClass = DatabaseSchemaEditor
     client_class = DatabaseClient
-    creation_class = DatabaseCreation
     features_class = DatabaseFeatures
     ops_class = DatabaseOperations
+
+    @classproperty
+    def creation_class(cls) -> Any:  # type: ignore[override]  # noqa: N805 - Django's decorator
+        """The class by which Django's test runner makes test databases, and so enters test mode."""
+        return import_string("raftdjango.testing.creation.DatabaseCreation")

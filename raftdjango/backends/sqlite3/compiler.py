@@ -21,6 +21,7 @@ from django.db.models.sql.compiler import SQLAggregateCompiler
 from django.utils.functional import cached_property
 
 from raftdjango.backends.sqlite3.keys import ToldKeys
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.row_locks import SQLCompiler
 from raftdjango.sql.pinning import builtin
 
@@ -83,16 +84,16 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
     def execute_sql(self, returning_fields: Any = None) -> Any:  # type: ignore[override]
         """Insert the rows."""
         self.connection.ensure_connection()
-        replication = self.connection.replication
+        transaction = replication_of(self.connection).transaction
         insert = partial(super().execute_sql, returning_fields)
-        self._key_field = None if replication.nested.keeps_rows else self._field_without_key()
+        self._key_field = self._field_without_key() if transaction.pins_keys else None
         if self._key_field is None:
             return insert()
         self.query.fields = [*self.query.fields, self._key_field]
         # Now, while the transaction can yield: the fields' `pre_save()` may take long.
         self.returning_fields = returning_fields
         self._made = self.as_sql()
-        return replication.transaction.keeping_keys(insert, self._told_keys)
+        return transaction.keeping_keys(insert, self._told_keys)
 
     def _told_keys(self, rows: Sequence[Sequence[Any]]) -> ToldKeys:
         field, returned = self._key_field, list(self.returning_fields or ())

@@ -13,16 +13,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from raftdjango.backends.sqlite3.history import Result
+from raftdjango.backends.sqlite3.history import Answer, Result, Step
 from raftdjango.exceptions import NotReplicable
+from raftdjango.sql.classify import Kind, classify
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from typing import Self
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
-    from raftdjango.backends.sqlite3.history import Answer
-    from raftdjango.backends.sqlite3.transaction import Transaction
 
 _STORED = frozenset({type(None), int, float, str, bytes})
 
@@ -37,12 +36,64 @@ class Unexecuted(NamedTuple):
     """Of the columns that it returns."""
 
 
+class UserStatement:
+    """One call of a cursor."""
+
+    __slots__ = ("as_statement", "cursor", "has_waited", "kind", "many", "params", "sql")
+
+    def __init__(
+        self,
+        cursor: ReplicatedCursor,
+        sql: str,
+        params: Any,
+        *,
+        many: bool = False,
+        as_statement: bool = False,
+    ) -> None:
+        self.cursor = cursor
+        self.sql = sql
+        self.params = params
+        self.many = many
+        self.kind = classify(sql)
+        self.has_waited = False
+        """Whether it has waited for locked rows.  It does so once, or queue workers would starve it."""
+        self.as_statement = as_statement
+        """Whether its rows travel as the statement that writes them."""
+
+    @property
+    def is_of_rows(self) -> bool:
+        """Whether it writes rows that travel as such."""
+        return self.kind is Kind.WRITE and not self.as_statement
+
+    def run(self) -> None:
+        """On the local database."""
+        self.cursor.run(self.sql, self.params, many=self.many)
+
+    def driver_sql(self) -> str:
+        """The statement as SQLite gets it."""
+        if self.params is None:
+            return self.sql
+        names = list(self.params) if isinstance(self.params, Mapping) else None
+        return str(self.cursor.convert_query(self.sql, param_names=names))
+
+    def answer(self, error: Exception | None = None) -> Answer:
+        """What it has just come to."""
+        cursor = self.cursor
+        if error is not None:
+            return Answer(None, error=f"{type(error).__name__}: {error}")
+        return Answer(cursor.result(), cursor.changed_rows, cursor.last_key)
+
+    def step(self, answer: Answer) -> Step:
+        """Return what the history keeps of this statement."""
+        return Step(self.sql, self.params, self.many, self.as_statement, answer)
+
+
 class ReplicatedCursor(SQLiteCursorWrapper):
     """Django's SQLite cursor, buffered, whose writes are replicated."""
 
     connection: LockedConnection
-    transaction: Transaction
-    """Set by the wrapper that makes the cursor."""
+    execute_statement: Callable[[UserStatement], None]
+    """`Transaction.execute` of the cursor's connection. The wrapper sets it."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -92,13 +143,13 @@ class ReplicatedCursor(SQLiteCursorWrapper):
     def execute(self, query: str, params: Any = None) -> Self:
         """Execute a statement; a write in autocommit is committed by the cluster when it returns."""
         # It may have to run again later, when its code has changed what it gave.
-        self.transaction.execute(self, query, kept(params), many=False)
+        self.execute_statement(UserStatement(self, query, kept(params)))
         return self
 
     def executemany(self, query: str, param_list: Iterable[Any]) -> Self:
         """Execute a statement once for each set of parameters, as one transaction."""
         # It may have to run more than once, so a generator will not do.
-        self.transaction.execute(self, query, list(map(kept, param_list)), many=True)
+        self.execute_statement(UserStatement(self, query, list(map(kept, param_list)), many=True))
         return self
 
     def executescript(self, *args: Any) -> Any:

@@ -13,17 +13,22 @@ import os
 import sqlite3
 import weakref
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Protocol
 
 from django.db import OperationalError
 
-from raftdjango.backends.sqlite3.iterator import ChunkPool
-
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
     from raftdjango.backends.sqlite3.connection import LockedConnection
 
-_wrappers: weakref.WeakSet[ReplicatedDatabaseWrapperMixin] = weakref.WeakSet()
+
+class Inheritable(Protocol):
+    """Something with open connections that a forked child must not use."""
+
+    def forget_parent(self) -> None:
+        """Close these connections in the child."""
+
+
+_wrappers: weakref.WeakSet[Inheritable] = weakref.WeakSet()
 _left: dict[str, list[LockedConnection]] = {}
 """By file: connections of the parent that could not be closed."""
 FORKED = (
@@ -32,29 +37,12 @@ FORKED = (
 )
 
 
-def notice(wrapper: ReplicatedDatabaseWrapperMixin) -> None:
+def notice(wrapper: Inheritable) -> None:
     """Have a forked child begin without this wrapper's connections."""
     _wrappers.add(wrapper)
 
 
-def begin_anew(wrapper: Any) -> None:
-    """In the child: all that is open here is the parent's; a block that was is lost."""
-    connection, wrapper.connection = wrapper.connection, None
-    wrapper.replication.forget_process()
-    path = str(wrapper.settings_dict["NAME"])
-    pool, wrapper._chunk_pool = wrapper._chunk_pool, ChunkPool()
-    pool.close()
-    for cursor in list(pool.lent):
-        part(cursor.connection, path, cursor)
-    wrapper.run_on_commit = []
-    if wrapper.in_atomic_block:
-        # As Django has it where a connection is closed inside `atomic()`.
-        wrapper.closed_in_transaction = wrapper.needs_rollback = True
-    if connection is not None:
-        part(connection, path)
-
-
-def part(raw: LockedConnection, path: str, *cursors: sqlite3.Cursor) -> None:
+def close_inherited(raw: LockedConnection, path: str, *cursors: sqlite3.Cursor) -> None:
     """In the child: have done with a connection that the parent goes on using."""
     # Another thread may have been at it, which is not there any more to let go.
     if not raw.lock.acquire(blocking=False):
@@ -77,7 +65,7 @@ def check(path: str) -> None:
 def _after_fork() -> None:
     for wrapper in list(_wrappers):
         with suppress(ReferenceError):
-            begin_anew(wrapper)
+            wrapper.forget_parent()
 
 
 if hasattr(os, "register_at_fork"):

@@ -1,9 +1,8 @@
-"""Reads that have to be fresh: what a connection's view is known to show, and waiting for more.
+"""Has reads wait until the local database is as fresh as the consistency level in force demands.
 
-A view is known to show all that was committed before some moment of this process' clock, and all up to
-some log index.  Whatever takes a view (a statement outside of blocks, the beginning of a block) first
-makes sure that the local database is what the level in force asks for.  Inside a block the view stays,
-so there a level that asks for more, entered since the block began, has the block go on at a newer one.
+A statement outside of transactions, and a transaction that begins, take a new snapshot, so they
+wait first. Inside a transaction the snapshot stays. If the project enters a stricter level there,
+the transaction is replayed on a newer snapshot.
 """
 
 from __future__ import annotations
@@ -11,209 +10,185 @@ from __future__ import annotations
 import math
 import os
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.client.own_writes import note_write
+from raftdjango.client.consistency_scopes import in_force
 from raftdjango.conf import get_settings
-from raftdjango.consistency.scopes import in_force
 from raftdjango.exceptions import ClusterUnavailable
 
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.consistency import Level
+    from collections.abc import Callable
+
+    from raftdjango.backends.sqlite3.django_state import DjangoState
+    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
+    from raftdjango.client.consistency_levels import Level
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.002, 0.1
-"""Between questions for an index that the cluster has not come to; doubled after each."""
+"""A read that waits for a future log index doubles its pause between these bounds."""
 
 _proven: dict[str, tuple[float, int]] = {}
-"""By database file: since when, by this process' clock, it is known to miss nothing, and by which index.
+"""For each database file, a moment and a log index that covers all commits before that moment.
 
-Shared by the process' connections, so that a bound is kept at the cost of one question per bound.  The
-file may be lost and made anew meanwhile: it proves nothing where it has not come to that index.
+All connections of the process share this, so `bounded()` asks the leader once per bound. The file
+may have been lost and made anew since, so a reader checks that it has reached the index.
 """
-_UNPROVEN = float("-inf"), 0
+_UNPROVEN = -math.inf, 0
+
+
+def note_fresh(path: str, asked_at: float, index: int) -> None:
+    """Record that the log up to `index` holds everything that was committed before `asked_at`."""
+    if asked_at >= _proven.get(path, _UNPROVEN)[0]:
+        _proven[path] = asked_at, index
 
 
 class Freshness:
-    """What one connection knows of its views."""
+    """Tracks how fresh the snapshots of one connection are, and waits for fresher ones."""
 
-    def __init__(self, replication: Replication) -> None:
-        self._replication = replication
+    def __init__(
+        self, django: DjangoState, local: LocalTransaction, refresh: Callable[[float], int]
+    ) -> None:
+        self._django = django
+        self._local = local
+        self._ask_node = refresh
         self._index = 0
-        """The local database has come as far as this."""
-        self._view_at = float("-inf")
-        """What the present block's view is known to show."""
-        self._view_index = 0
-        self._view_proof = 0
-        """The index by which the former is so."""
-        self._began_at = float("-inf")
-        self._path = ""
-        self._file: tuple[int, int] | None = None
-
-    def forget(self) -> None:
-        """Another connection begins; its file may be another one."""
-        self._index = self._view_index = self._view_proof = 0
-        self._view_at = self._began_at = float("-inf")
-        self._path = os.path.abspath(self._name)  # noqa: PTH100 - the process may change its folder
+        """The local database is known to have applied the log up to this index."""
+        self._began_at = -math.inf
+        """When the open transaction began."""
+        self._snapshot_index = 0
+        """The open transaction's snapshot is known to show the log up to this index."""
+        self._fresh_at, self._fresh_index = _UNPROVEN
+        """The entry of `_proven` when the open transaction took its snapshot."""
+        self._path = os.path.abspath(django.path)  # noqa: PTH100 - the process may change its folder
         self._file = _identity(self._path)
 
-    # -- what is learnt -------------------------------------------------------------------------
-
-    def proven(self, asked_at: float, index: int) -> None:
-        """The node's database shows all that was committed before `asked_at`, and this index."""
-        name = self._name
-        if asked_at >= _proven.get(name, _UNPROVEN)[0]:
-            _proven[name] = asked_at, index
-
-    def is_file_here(self) -> bool:
-        """Whether this connection's file is the one that its node writes to."""
-        present = _identity(self._path)
-        if self._file is None:
-            self._file = present  # SQLite makes it no sooner than it is needed
-        return present == self._file
-
-    def _has_come_to(self, index: int) -> None:
-        if not self._replication.nested.active:  # where it will be undone
-            self._index = max(self._index, index)
-
-    def refresh(self, timeout_s: float) -> int:
-        """Have the local database show all that is committed by now; the index applied."""
-        asked_at = time.monotonic()
-        index = self._replication.client.refresh(timeout_s=timeout_s)
-        self.proven(asked_at, index)
-        if not self.is_file_here():
-            self._replication.wrapper.close_at = 0.0  # Django closes it when the request ends.
-            alias = self._replication.wrapper.alias
-            raise ClusterUnavailable(
-                f"The database file of {alias!r} was removed or replaced while this connection had it "
-                f"open, and shows no more changes. Open it anew: connections[{alias!r}].close()."
-            )
-        self._has_come_to(index)
-        return index
-
-    def wrote(self, index: int, asked_at: float) -> None:
-        """An entry of this connection's is applied here: it stands behind all committed before."""
-        self._replication.last_index = index
-        self.proven(asked_at, index)
-        note_write(self._replication.wrapper.alias, index)
-
-    @property
-    def _name(self) -> str:
-        return str(self._replication.wrapper.settings_dict["NAME"])
-
-    def _is_proven(self, level: Level, moment: float) -> bool:
-        """Whether the local database is known to be as recent as the level asks for."""
-        if level.staleness_s == math.inf:
-            return True
-        proven_at, index = _proven.get(self._name, _UNPROVEN)
-        if proven_at <= moment - level.staleness_s:
-            return False
-        if self._index < index:
-            found = self._look()
-            self._has_come_to(found)
-            return found >= index
-        return True
-
-    # -- what is asked --------------------------------------------------------------------------
+    # -- before a read --------------------------------------------------------------------------
 
     def before_statement(self) -> None:
-        """A statement outside of blocks is about to take its view."""
-        scope = in_force(self._replication.wrapper.alias)
+        """Wait for the level in force before a statement outside of transactions."""
+        scope = in_force(self._django.alias)
         if scope is not None:
             self._reach(scope.level, time.monotonic())
 
-    def before_block(self) -> None:
-        """A block is about to begin, without any lock yet."""
+    def before_transaction(self) -> None:
+        """Wait for the level in force before a transaction begins and takes any lock."""
         now = time.monotonic()
-        scope = in_force(self._replication.wrapper.alias)
+        scope = in_force(self._django.alias)
         if scope is not None:
             self._reach(scope.level, now)
-        self._note_view(now)
+        self._note_snapshot(now)
 
-    def inside_block(self) -> None:
-        """A statement of a block is about to read on the block's view."""
-        scope = in_force(self._replication.wrapper.alias)
+    def inside_transaction(self, renew: Callable[[Callable[[], object]], None]) -> None:
+        """Have `renew` move the transaction on if its snapshot is too old for the level in force."""
+        scope = in_force(self._django.alias)
         if scope is None:
             return
-        level, moment = scope.level, max(scope.entered_at, self._began_at)
-        if self._shows(level, moment):
+        level, began_at = scope.level, self._began_at
+        moment = max(scope.entered_at, began_at)
+        if self._snapshot_satisfies(level, moment):
             return
-        if self._view_at >= moment - level.staleness_s:
-            self._view_index = self._look()
-            if self._shows(level, moment):
+        if self._fresh_at >= moment - level.staleness_s:
+            self._snapshot_index = self._read_index()
+            if self._snapshot_satisfies(level, moment):
                 return
-        self._renew(level, moment)
+        renew(partial(self._reach, level, moment))
+        self._note_snapshot(began_at)
 
-    def _shows(self, level: Level, moment: float) -> bool:
+    def _snapshot_satisfies(self, level: Level, moment: float) -> bool:
         index = level.index
         if level.staleness_s != math.inf:
-            index = max(index, self._view_proof)
-        return self._view_at >= moment - level.staleness_s and self._view_index >= index
+            index = max(index, self._fresh_index)
+        return self._fresh_at >= moment - level.staleness_s and self._snapshot_index >= index
 
-    def _look(self) -> int:
-        """Which entry the view that the connection has, or takes now, is of."""
-        try:
-            return self._replication.transaction.local.snapshot().index
-        except ClusterUnavailable:
-            return 0  # Its node has not set it up yet.
-
-    def _note_view(self, began_at: float) -> None:
-        # The view is taken after this, so it shows what is known by now, at least.
+    def _note_snapshot(self, began_at: float) -> None:
+        # SQLite takes the snapshot later, so that shows at least what is known now.
         self._began_at = began_at
-        self._view_at, self._view_proof = _proven.get(self._name, _UNPROVEN)
-        self._view_index = self._index
-
-    def _renew(self, level: Level, moment: float) -> None:
-        replication = self._replication
-        began_at = self._began_at
-        if replication.nested.active:
-            self._reach(level, moment)  # in the test's own transaction, which no other overtakes
-        else:
-            replication.transaction.renew(lambda: self._reach(level, moment))
-        self._note_view(began_at)
+        self._fresh_at, self._fresh_index = _proven.get(self._django.path, _UNPROVEN)
+        self._snapshot_index = self._index
 
     # -- waiting --------------------------------------------------------------------------------
 
     def reach(self, level: Level) -> None:
-        """Wait until the local database shows what the level asks for now, whatever is in force."""
+        """Wait until the local database satisfies this level, whichever level is in force."""
         self._reach(level, time.monotonic())
 
     def _reach(self, level: Level, moment: float) -> None:
-        """Wait until the local database is what the level asks for at that moment."""
+        """Wait until the local database satisfies the level for a read that began at `moment`."""
         timeout_s = level.timeout_s or get_settings().commit_timeout_s
         deadline = time.monotonic() + timeout_s
-        if not self._is_proven(level, moment):
-            self._refresh(level, timeout_s)
-        if self._index >= level.index:
-            return
-        index, pause_s = self._look(), PAUSE_S_MIN
+        if not self._is_recent(level, moment):
+            self._refresh_for(level, timeout_s)
+        if self._index < level.index:
+            self._note_index(self._await_index(level, deadline, timeout_s))
+
+    def _is_recent(self, level: Level, moment: float) -> bool:
+        if level.staleness_s == math.inf:
+            return True
+        fresh_at, index = _proven.get(self._django.path, _UNPROVEN)
+        if fresh_at <= moment - level.staleness_s:
+            return False
+        if self._index < index:
+            found = self._read_index()
+            self._note_index(found)
+            return found >= index
+        return True
+
+    def _await_index(self, level: Level, deadline: float, timeout_s: float) -> int:
+        index, pause_s = self._read_index(), PAUSE_S_MIN
         while index < level.index:
-            if self._replication.nested.active:
-                raise ClusterUnavailable(
-                    f"A read was to show the database as of log index {level.index}, and this test's has "
-                    f"come to {index}. No other process writes to it, so it will not come further."
-                )
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 raise ClusterUnavailable(
                     f"A read was to show the database as of log index {level.index}, and the cluster "
                     f"has come to {index} only within {timeout_s:g} s. Is that index of this database?"
                 )
-            index = self._refresh(level, left_s)
+            index = self._refresh_for(level, left_s)
             if index < level.index:
                 time.sleep(min(pause_s, max(deadline - time.monotonic(), 0)))
                 pause_s = min(pause_s * 2, PAUSE_S_MAX)
-        self._has_come_to(index)
+        return index
 
-    def _refresh(self, level: Level, timeout_s: float) -> int:
+    def _refresh_for(self, level: Level, timeout_s: float) -> int:
         try:
-            return self._replication.refresh(timeout_s=timeout_s)
+            return self.refresh(timeout_s)
         except ClusterUnavailable as error:
             why = str(error).removeprefix("Nothing was written: ")
             raise ClusterUnavailable(
                 f"This machine could not answer a fresh read ({level}): {why} What this machine has can "
                 "be read under raftdjango.consistency.local()."
             ) from error
+
+    def refresh(self, timeout_s: float) -> int:
+        """Wait until this connection's file shows all that is committed now, and return that index."""
+        index = self._ask_node(timeout_s)
+        if not self.is_file_here():
+            self._django.wrapper.close_at = 0.0  # Django closes it when the request ends.
+            alias = self._django.alias
+            raise ClusterUnavailable(
+                f"The database file of {alias!r} was removed or replaced while this connection had it "
+                f"open, and shows no more changes. Open it anew: connections[{alias!r}].close()."
+            )
+        self._note_index(index)
+        return index
+
+    # -- the local file -------------------------------------------------------------------------
+
+    def is_file_here(self) -> bool:
+        """Return whether this connection's file is still the one that its raftnode writes to."""
+        present = _identity(self._path)
+        if self._file is None:
+            self._file = present  # SQLite creates the file only when it first needs it.
+        return present == self._file
+
+    def _read_index(self) -> int:
+        """Return the last log index that the connection's snapshot shows."""
+        try:
+            return self._local.snapshot().index
+        except ClusterUnavailable:
+            return 0  # The raftnode has not set the database up yet.
+
+    def _note_index(self, index: int) -> None:
+        self._index = max(self._index, index)
 
 
 def _identity(path: str) -> tuple[int, int] | None:

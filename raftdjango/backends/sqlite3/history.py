@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.backends.sqlite3.local_transaction import Snapshot
 from raftdjango.entries.immutable import immutable
 from raftdjango.sql.classify import Kind, classify
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 
 STEPS_MAX = 200_000
 """Statements that are remembered; their parameters are what the journal holds as well."""
@@ -85,54 +84,6 @@ class Answer:
         )
 
 
-class Statement:
-    """One call of a cursor."""
-
-    __slots__ = ("as_statement", "cursor", "has_waited", "kind", "many", "params", "sql")
-
-    def __init__(
-        self,
-        cursor: ReplicatedCursor,
-        sql: str,
-        params: Any,
-        *,
-        many: bool = False,
-        as_statement: bool = False,
-    ) -> None:
-        self.cursor = cursor
-        self.sql = sql
-        self.params = params
-        self.many = many
-        self.kind = classify(sql)
-        self.has_waited = False
-        """Whether it has waited for locked rows.  It does so once, or queue workers would starve it."""
-        self.as_statement = as_statement
-        """Whether its rows travel as the statement that writes them."""
-
-    @property
-    def is_of_rows(self) -> bool:
-        """Whether it writes rows that travel as such."""
-        return self.kind is Kind.WRITE and not self.as_statement
-
-    def run(self) -> None:
-        """On the local database."""
-        self.cursor.run(self.sql, self.params, many=self.many)
-
-    def driver_sql(self) -> str:
-        """The statement as SQLite gets it."""
-        if self.params is None:
-            return self.sql
-        names = list(self.params) if isinstance(self.params, Mapping) else None
-        return str(self.cursor.convert_query(self.sql, param_names=names))
-
-    def answer(self, error: Exception | None = None) -> Answer:
-        """What it has just come to."""
-        cursor = self.cursor
-        if error is not None:
-            return Answer(None, error=f"{type(error).__name__}: {error}")
-        return Answer(cursor.result(), cursor.changed_rows, cursor.last_key)
-
-
 @immutable
 class Step:
     """A statement that a block has executed."""
@@ -143,11 +94,6 @@ class Step:
     as_statement: bool
     answer: Answer
 
-    @classmethod
-    def of(cls, statement: Statement, answer: Answer) -> Step:
-        """The step of a statement that has come to this answer."""
-        return cls(statement.sql, statement.params, statement.many, statement.as_statement, answer)
-
     @property
     def kind(self) -> Kind:
         """How it has to be executed."""
@@ -155,12 +101,19 @@ class Step:
 
 
 @dataclass(slots=True)
-class Script:
+class History:
     """The steps of one transaction, bounded in number."""
 
     steps: list[Step] = field(default_factory=list)
     count: int = 0
     """How many there were.  Beyond `STEPS_MAX` none are kept, and the transaction cannot be replayed."""
+    snapshot: Snapshot = field(default_factory=Snapshot)
+    """The snapshot on which all these answers hold."""
+    savepoints: list[str] = field(default_factory=list)
+    """The names of the open savepoints, the outermost first."""
+    writes: bool = False
+    """Whether the transaction has tried to write."""
+    changes_schema: bool = False
 
     @property
     def complete(self) -> bool:
@@ -174,6 +127,17 @@ class Script:
         else:
             self.steps.clear()
         self.count += 1
+
+    def note_savepoint(self, kind: Kind, name: str) -> bool:
+        """Follow a statement about a savepoint. Return False if there is none of that name."""
+        names = self.savepoints
+        if kind is Kind.SAVEPOINT:
+            names.append(name)
+        elif name in names:
+            del names[len(names) - names[::-1].index(name) - (kind is Kind.RELEASE) :]
+        else:
+            return False
+        return True
 
     def forget(self, answer: Answer) -> None:
         """Take a query back: its code will not be told this answer."""

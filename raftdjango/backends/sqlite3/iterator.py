@@ -105,28 +105,6 @@ class ChunkedCursor(SQLiteCursorWrapper):
             pool.give_back(self.connection)
 
 
-class ComparingCursor(ReplicatedCursor):
-    """For statements that are run again: of what they give, it keeps the digest alone."""
-
-    _result: Result | None = None
-
-    def run(self, query: str, params: Any, *, many: bool) -> None:
-        """Execute and read to the end."""
-        self._result = None
-        run = SQLiteCursorWrapper.executemany if many else SQLiteCursorWrapper.execute
-        run(self, query, params)
-        if self.description is not None:
-            self._result = Result()
-            while rows := self.fetch_plain(
-                lambda: sqlite3.Cursor.fetchmany(self, ROWS_IN_MEMORY_MAX)
-            ):
-                self._result.add(rows)
-
-    def result(self) -> Result | None:
-        """Of all rows."""
-        return self._result
-
-
 class SpillingCursor(ReplicatedCursor):
     """On the wrapper's own connection: buffers many rows in a temporary file."""
 

@@ -11,7 +11,7 @@ still holds.  It reserves its keys and gives the write lock back before it sends
 from __future__ import annotations
 
 import secrets
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -20,8 +20,7 @@ from django.db import DatabaseError
 
 from raftdjango.backends.sqlite3.blind.by_key import read_insert, size_of
 from raftdjango.backends.sqlite3.capture.journal import operations
-from raftdjango.backends.sqlite3.commit import encode, propose
-from raftdjango.client import LockedOut, proposal_ids
+from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.entries import (
     Command,
@@ -42,8 +41,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Journal
-    from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.backends.sqlite3.transaction import Block
+    from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.backends.sqlite3.history import Step
+    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
+    from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.client import NodeClient
     from raftdjango.entries import Operation, Row, Verdict
 
@@ -62,20 +63,24 @@ def is_large(rows: int, size: int) -> bool:
     return rows >= PIECES_MIN and max(rows / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
 
 
-def fits(replication: Replication, block: Block, journal: Journal) -> bool:
+def fits(
+    local: LocalTransaction,
+    proposer: Proposer,
+    statements: Sequence[UserStatement | Step],
+    journal: Journal,
+) -> bool:
     """Whether the transaction is large, has read nothing, and only inserts."""
     rows = len(journal.entries)
-    if rows < PIECES_MIN or block.was_in_pieces or replication.fence:
+    if rows < PIECES_MIN or proposer.fence:
         return False  # A migration's lock may run out between the pieces.
-    statements = [block.alone] if block.alone else block.script.steps
     inserts = [each for each in statements if each.kind not in {Kind.SAVEPOINT, Kind.RELEASE}]
     size = 0
     for each in inserts:
         insert = read_insert(each.sql) if type(each.params) is tuple else None
-        spec = None if insert is None else replication.spec(insert.table)
+        spec = None if insert is None else local.spec(insert.table)
         if insert is None or spec is None or spec.resolves_conflicts:
             return False
-        if spec.name.lower() in replication.capture.project.tables:
+        if spec.name.lower() in local.capture.project.tables:
             return False
         rows, size = rows - insert.rows, size + size_of(each.params)
     return (
@@ -83,27 +88,23 @@ def fits(replication: Replication, block: Block, journal: Journal) -> bool:
         and is_large(len(journal.entries), size)
         and not journal.has_raw_text
         and size < STAGED_BYTES_MAX
-        and replication.capture.minds_foreign_keys()
-        and replication.client.level() >= STAGED_LEVEL
+        and local.capture.minds_foreign_keys()
+        and proposer.client.level() >= STAGED_LEVEL
     )
 
 
-def commit(replication: Replication, block: Block, journal: Journal) -> TransactionConflict | None:
-    """Send the pieces, then the write-set; return the conflict if the transaction has to be replayed."""
-    block.was_in_pieces = True
+@contextmanager
+def staged(proposer: Proposer, journal: Journal) -> Iterator[tuple[Operation, ...]]:
+    """Keep the journal's rows staged on every node, and yield the operations that insert them."""
     inserts = [each for each in operations(journal) if isinstance(each, Insert)]
-    # The limit is that of all rows.
-    encode(replication, WriteSet(0, tuple(inserts)), proposal_ids.next())
+    # TRANSACTION_BYTES_MAX limits all rows together, so this raises before a piece is sent.
+    proposer.encode(WriteSet(0, tuple(inserts)), proposal_ids.next())
     pieces, rest = _split(inserts)
     try:
-        stage(replication.client, pieces)
-        while True:
-            try:
-                return propose(replication, WriteSet(block.snapshot.schema_version, rest))
-            except LockedOut:
-                replication.transaction.lock.take(block.mode)
+        stage(proposer.client, pieces)
+        yield rest
     finally:
-        unstage(replication.client, pieces)
+        unstage(proposer.client, pieces)
 
 
 def _split(inserts: Sequence[Insert]) -> tuple[list[Stage], tuple[Operation, ...]]:
@@ -138,11 +139,11 @@ def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:
     for number, piece in enumerate(pieces, 1):
         try:
             verdict = _propose(client, piece, get_settings().commit_timeout_s)
-        except CommitUncertain as doubt:
+        except CommitUncertain as error:
             raise ClusterUnavailable(
                 f"Nothing was written: the cluster did not confirm piece {number} of {len(pieces)} of a "
                 "large transaction in time. Check `manage.py raftctl status`, then run it again."
-            ) from doubt
+            ) from error
         if verdict.kind is not VerdictKind.APPLIED:
             raise TransactionConflict(verdict.message)
 

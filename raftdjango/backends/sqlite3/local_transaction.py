@@ -8,11 +8,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
+from django.db.backends.utils import strip_quotes
+
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftdjango.backends.sqlite3.capture.tables import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture
 
 STATE_SQL = "SELECT schema_version, applied_index, applied_term FROM main.raftdjango_state"
@@ -54,6 +57,17 @@ class LocalTransaction:
         self._interrupting = threading.Lock()
         self._is_running = self._was_interrupted = False
 
+    def busy_timeout_ms(self) -> int:
+        """Return how long SQLite waits for its own locks: `OPTIONS["timeout"]`."""
+        return int(self.connection.rows("PRAGMA busy_timeout")[0][0])
+
+    def spec(self, name: str) -> TableSpec | None:
+        """Describe a table, or return None if its rows cannot be replicated."""
+        try:
+            return self.capture.spec(strip_quotes(name))
+        except NotReplicable:
+            return None
+
     def open_to_read(self) -> None:
         """Begin; SQLite takes the snapshot at the first read."""
         with self.guard.unlocked():
@@ -63,16 +77,15 @@ class LocalTransaction:
     def open_to_write(self, wait_s: float) -> bool:
         """Begin with SQLite's write lock; return False if another process keeps that for `wait_s`."""
         connection, capture = self.connection, self.capture
-        ((usual_ms,),) = connection.rows("PRAGMA busy_timeout")
+        usual_ms = self.busy_timeout_ms()
         connection.rows(f"PRAGMA busy_timeout = {int(1000 * wait_s)}")
         try:
             while True:
                 capture.renew()
                 with self.guard.unlocked():
                     connection.rows("BEGIN IMMEDIATE")
-                if (
-                    capture.is_current
-                ):  # Only under the lock the triggers are sure to fit the schema.
+                # Another connection may have changed the schema before this one had the lock.
+                if capture.is_current:
                     break
                 self.close()
         except sqlite3.OperationalError as error:

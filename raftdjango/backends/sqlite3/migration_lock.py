@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
-from raftdjango.backends.sqlite3 import commit
-from raftdjango.backends.sqlite3.writes import await_level
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.backends.sqlite3.verdicts import MIGRATION_LOCK_LOST, raise_verdict
 from raftdjango.conf import get_settings
 from raftdjango.entries import LEVEL, MigrationLock
 from raftdjango.exceptions import CommitUncertain, MigrationLockLost, ReplicationError
+from raftdjango.models import Lock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -32,7 +33,7 @@ POLL_S = 0.5
 SECRET_BYTES = 16
 
 
-class HeldLock:
+class MigrationLease:
     """The lock of one `migrate`.
 
     What says that nothing is migrated twice is not its time: the clock of a stopped process stands
@@ -56,27 +57,27 @@ class HeldLock:
         """Hold it for another while."""
         self.lost = self.lost or not self.take(renew=True)
         if self.lost:
-            raise MigrationLockLost(commit.MIGRATION_LOCK_LOST)
+            raise MigrationLockLost(MIGRATION_LOCK_LOST)
 
     def release(self) -> None:
         """Give it back."""
         self._propose(MigrationLock(self.holder, 0, release=True))
 
     def _propose(self, body: MigrationLock) -> bool:
-        outcome = commit.propose_body(self.replication, body)
-        commit.raise_verdict(outcome)
+        outcome = self.replication.proposer.propose(body)
+        raise_verdict(outcome)
         return outcome.verdict.granted
 
 
 @contextmanager
 def migration_lock(
     replication: Replication, *, on_wait: Callable[[str], None]
-) -> Iterator[HeldLock]:
+) -> Iterator[MigrationLease]:
     """Hold the lock, on a view that has everything that its last holder wrote.
 
     `on_wait` is told the holder, and told again when another process gets it first.
     """
-    lock = HeldLock(replication)
+    lock = MigrationLease(replication)
     told = ""
     while not _take(lock):
         holder = present_holder(replication)
@@ -89,12 +90,12 @@ def migration_lock(
                 break
     try:
         replication.refresh()
-        await_level(replication, LEVEL)
-        replication.fence = lock.holder
+        replication.proposer.await_level(LEVEL)
+        replication.proposer.fence = lock.holder
         with _kept(lock):
             yield lock
     finally:
-        replication.fence = b""
+        replication.proposer.fence = b""
         try:
             lock.release()
         except ReplicationError as error:
@@ -105,7 +106,7 @@ def migration_lock(
             )
 
 
-def _take(lock: HeldLock) -> bool:
+def _take(lock: MigrationLease) -> bool:
     try:
         return lock.take()
     except CommitUncertain:
@@ -117,26 +118,24 @@ def present_holder(replication: Replication) -> str:
 
     A look at the local database: processes that wait do not fill the log with questions.
     """
-    from raftdjango.models import Lock
-
-    lock = Lock.objects.using(replication.wrapper.alias).filter(pk="migration").first()
+    lock = Lock.objects.using(replication.django.alias).filter(pk="migration").first()
     if lock is None or lock.until_ms < replication.client.cluster_time_ms():
         return ""
     return bytes(lock.holder[SECRET_BYTES:]).decode(errors="replace") or "Another process"
 
 
 @contextmanager
-def _kept(lock: HeldLock) -> Iterator[None]:
+def _kept(lock: MigrationLease) -> Iterator[None]:
     """Renew the lock from another thread: one migration may take longer than the lease."""
-    if lock.replication.nested.active:
+    if not lock.replication.transaction.takes_locks:
         yield  # Inside a test's transaction there is no other.
         return
     ended = threading.Event()
-    alias = lock.replication.wrapper.alias
+    alias = lock.replication.django.alias
 
     def keep() -> None:
         own = copy(lock)
-        own.replication = connections[alias].replication  # type: ignore[attr-defined]
+        own.replication = replication_of(connections[alias])
         try:
             while not (lock.lost or ended.wait(RENEW_S)):
                 try:

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 from django.db.backends.sqlite3 import operations as sqlite3
 
 from raftdjango.backends.sqlite3.blind.by_key import read_insert, size_of
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.exceptions import TransactionTooLarge
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.backends.sqlite3.base import DatabaseWrapper
     from raftdjango.backends.sqlite3.compiler import SQLInsertCompiler
 
 OBJECTS_UNDER_LOCK_MAX = 1_000
@@ -51,10 +51,10 @@ class Bulk:
     def _make_all(
         self, compiler: SQLInsertCompiler, make: Callable[[], Any], objs: Sequence[Any]
     ) -> None:
-        replication, query = compiler.connection.replication, compiler.query
-        is_alone = replication.in_djangos_own_block()
+        replication, query = replication_of(compiler.connection), compiler.query
+        is_alone = replication.transaction.begins_implicit_block()
         if is_alone and len(objs) > OBJECTS_UNDER_LOCK_MAX:
-            replication.transaction.give_way()  # With IMMEDIATE it has the lock already.
+            replication.transaction.yield_lock()  # With IMMEDIATE it has the lock already.
         # Rows that are ignored, or undone by a transaction around the call, do not count.
         counts = is_alone and query.on_conflict is None
         made, size, step, most = [], 0, len(query.objs), replication.client.transaction_bytes_max
@@ -79,7 +79,6 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
     """Django's operations for SQLite, for a replicated connection."""
 
     compiler_module = "raftdjango.backends.sqlite3.compiler"
-    connection: DatabaseWrapper
     bulk = Bulk()
 
     def for_update_sql(self, *args: Any, **kwargs: Any) -> str:
@@ -104,5 +103,5 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
 
     def execute_sql_flush(self, sql_list: Any) -> None:
         """Empty tables as one entry of statements: not every deleted row has to travel."""
-        with self.connection.replication.as_statements():
+        with replication_of(self.connection).as_statements():
             super().execute_sql_flush(sql_list)

@@ -1,117 +1,104 @@
-"""A replay executes a transaction's statements again, and compares their answers with those that its code got.
+"""Executes a transaction's statements again, and compares the answers with those that its code got.
 
-The conflicts that a transaction can raise are worded here too, with the name of the row if it is known.
+If all answers are the same, the project's code would have done the same on the newer snapshot, so
+the transaction can go on there without running that code again.
 """
 
 from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from raftdjango.backends.sqlite3.capture.tables import quote
+from django.db.backends.sqlite3.base import SQLiteCursorWrapper
+
+from raftdjango.backends.sqlite3 import conflicts
 from raftdjango.backends.sqlite3.capture.triggers import STATEMENT
-from raftdjango.backends.sqlite3.commit import SCHEMA_CHANGED
-from raftdjango.backends.sqlite3.history import Statement
-from raftdjango.backends.sqlite3.iterator import ComparingCursor
+from raftdjango.backends.sqlite3.cursor import ReplicatedCursor, UserStatement
+from raftdjango.backends.sqlite3.explain import ANY_TABLE, tables_read
+from raftdjango.backends.sqlite3.history import Result
 from raftdjango.backends.sqlite3.local_transaction import Interrupted
-from raftdjango.backends.sqlite3.modes import IMMEDIATE
-from raftdjango.exceptions import (
-    ConstraintConflict,
-    NotReplicable,
-    ReplicationError,
-    TransactionConflict,
-)
-from raftdjango.row_names import row_name
+from raftdjango.backends.sqlite3.verdicts import SCHEMA_CHANGED
+from raftdjango.exceptions import NotReplicable, ReplicationError, TransactionConflict
 from raftdjango.sql.classify import WRITES, Kind
-from raftdjango.sql.explain import ANY_TABLE, tables_read
+from raftdjango.sql.quoting import quote
 from raftdjango.system_tables.changes import Changes, folded
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Capture
-    from raftdjango.backends.sqlite3.history import Answer, Result, Step
+    from raftdjango.backends.sqlite3.history import Answer, History, Step
     from raftdjango.backends.sqlite3.local_transaction import Snapshot
-    from raftdjango.backends.sqlite3.transaction import Transaction
     from raftdjango.entries import Row, Table
 
+ROWS_AT_ONCE = 10_000
 _STORED = frozenset({int, float, str, bytes})
-BY_CHANCE = (
-    "This transaction had to be replayed, and one of its statements gives another result each time."
-)
-WOULD_HAVE_WAITED = (
-    'With transaction_mode "IMMEDIATE" in the database\'s OPTIONS, or inside '
-    'raftdjango.transaction.transaction_mode("IMMEDIATE"), the other transaction would have waited.'
-)
-YIELDED = (
-    'Though "IMMEDIATE", this transaction had yielded the write lock: it was idle for longer than '
-    "OPTIONS['timeout'] or busy for longer than 30 s, or it waited for rows or for another database."
-)
-OUTAGE = (
-    "This transaction was without the write lock for a while, because the leader or the raftnode was away or "
-    'this process stood still. Otherwise the mode "IMMEDIATE" has the other transaction wait.'
-)
 
 
 def replay(
-    transaction: Transaction, snapshot: Snapshot, *, keys_taken_in: str | None
+    history: History,
+    capture: Capture,
+    snapshot: Snapshot,
+    *,
+    perform: Callable[[UserStatement], None],
+    must_yield: Callable[[], bool],
 ) -> TransactionConflict | None:
-    """Execute the script in the new local transaction; return the conflict if the code would be told something else."""
-    block = transaction.block
-    if block.script.complete:
-        block.savepoints.clear()  # The replay opens them again.
-    if not block.script.count:
+    """Execute the history on a new snapshot. Return the conflict if an answer has changed."""
+    if history.complete:
+        history.savepoints.clear()  # The replay opens them again.
+    if not history.count:
         return None
-    conflict = (
-        _key_taken(keys_taken_in) if keys_taken_in else _first_difference(transaction, snapshot)
-    )
-    if conflict is not None:
-        advice = YIELDED if block.mode.name == IMMEDIATE else WOULD_HAVE_WAITED
-        advice = OUTAGE if block.met_outage else advice
-        conflict.args = (f"{conflict} Nothing was written; run it again. {advice}",)
-        conflict.log_index, conflict.stale_read = snapshot.index, True
-    return conflict
-
-
-def _first_difference(transaction: Transaction, snapshot: Snapshot) -> TransactionConflict | None:
-    block, capture = transaction.block, transaction.local.capture
-    seen = block.snapshot.index
-    if snapshot.schema_version != block.snapshot.schema_version:
-        if block.changes_schema:  # To rebuild a table is to drop the columns that were added since.
+    seen = history.snapshot.index
+    if snapshot.schema_version != history.snapshot.schema_version:
+        # To rebuild a table as it was planned would drop the columns that were added since.
+        if history.changes_schema:
             return TransactionConflict(SCHEMA_CHANGED)
-        seen = -1  # With the old schema it is forgotten which tables were changed.
+        seen = -1  # A change of the schema erases the record of which tables were written.
     is_newer = (
         seen != snapshot.index and Changes(capture.connection.cursor()).last(ANY_TABLE) > seen
     )
-    if not block.script.complete:
-        if is_newer or block.writes:
-            return TransactionConflict(
-                "This transaction has too many statements for a replay: split it."
-            )
-        for name in block.savepoints:  # Its queries need no replay.
-            capture.connection.execute(f"SAVEPOINT {quote(name)}")
+    if not history.complete:
+        return _without_steps(history, capture, is_newer=is_newer)
     has_written = False
-    for step in block.script.steps:
-        if transaction.lock.hold is not None and transaction.lock.hold.must_yield():
+    for step in history.steps:
+        if must_yield():
             raise Interrupted
         has_written |= step.kind in WRITES
         is_sure = step.kind is Kind.READ and not (is_newer or has_written)
-        if not is_sure and (conflict := _repeat(transaction, step, seen, is_newer=is_newer)):
+        if not is_sure and (conflict := _repeat(capture, perform, step, seen, is_newer=is_newer)):
             return conflict
     return None
 
 
-def _repeat(
-    transaction: Transaction, step: Step, seen: int, *, is_newer: bool
+def _without_steps(
+    history: History, capture: Capture, *, is_newer: bool
 ) -> TransactionConflict | None:
-    """Execute a statement again.  `is_newer` says whether others have written after the entry `seen`."""
-    with closing(transaction.replication.wrapper.replicated_cursor(ComparingCursor)) as cursor:
-        again = Statement(
+    """Go on with a transaction whose history was too long to keep, if nothing has been written."""
+    if is_newer or history.writes:
+        return TransactionConflict(
+            "This transaction has too many statements for a replay: split it."
+        )
+    for name in history.savepoints:
+        capture.connection.execute(f"SAVEPOINT {quote(name)}")
+    return None
+
+
+def _repeat(
+    capture: Capture,
+    perform: Callable[[UserStatement], None],
+    step: Step,
+    seen: int,
+    *,
+    is_newer: bool,
+) -> TransactionConflict | None:
+    """Execute one statement again. `is_newer` says whether others have written after `seen`."""
+    with closing(capture.connection.cursor(ComparingCursor)) as cursor:
+        again = UserStatement(
             cursor, step.sql, step.params, many=step.many, as_statement=step.as_statement
         )
         try:
-            transaction.perform(again)
+            perform(again)
             now = again.answer()
         except (ReplicationError, Interrupted):
             raise
@@ -123,36 +110,14 @@ def _repeat(
             step.answer.count, step.answer.key = now.count, now.key  # Its code may ask later.
             return None
         if step.kind is Kind.READ and not (now.error or step.answer.error):
-            return _read_changed(transaction.local.capture, step, again, now, seen)
+            return _read_changed(capture, step, again, now, seen)
     if is_newer or now.error != step.answer.error:
-        return _write_changed(step.answer, now)
-    return None if step.kind is Kind.PRAGMA else TransactionConflict(BY_CHANCE)
-
-
-def _write_changed(before: Answer, now: Answer) -> TransactionConflict:
-    kind, _, message = now.error.partition(": ")
-    if kind == "IntegrityError":
-        return ConstraintConflict(
-            f"Another transaction came first, and a constraint now forbids what this one wrote ({message})."
-        )
-    if now.error:
-        return TransactionConflict(
-            f"Another transaction came first, and a statement of this one now fails ({message})."
-        )
-    if before.error:
-        return TransactionConflict("A statement failed because this transaction had read old data.")
-    return TransactionConflict("Another transaction has changed rows that this one was to write.")
-
-
-def _key_taken(table: str) -> TransactionConflict:
-    return TransactionConflict(
-        f"Another transaction has taken a key of {row_name(table, ())} that this one was told.",
-        table=table,
-    )
+        return conflicts.write_changed(step.answer, now)
+    return None if step.kind is Kind.PRAGMA else TransactionConflict(conflicts.BY_CHANCE)
 
 
 def _read_changed(
-    capture: Capture, step: Step, again: Statement, now: Answer, seen: int
+    capture: Capture, step: Step, again: UserStatement, now: Answer, seen: int
 ) -> TransactionConflict | None:
     """A query gives other rows now.  If its tables are as they were, that is time or chance, and no conflict."""
     read = tables_read(capture, again.driver_sql(), step.params or ())
@@ -161,7 +126,7 @@ def _read_changed(
     if not by_others and not _has_written(capture, read):
         return None
     if changes.last(ANY_TABLE) <= seen:
-        return TransactionConflict(BY_CHANCE)
+        return TransactionConflict(conflicts.BY_CHANCE)
     table = next(iter(read)) if len(read) == 1 else ""
     key: Row = ()
     if table:
@@ -170,13 +135,7 @@ def _read_changed(
             key = _changed_key(capture.spec(table).table, columns, step.answer.result, now.result)
         except NotReplicable:
             pass  # A view, or a table without a key.
-    name = row_name(table, key)
-    rows = f"Rows of {name}" if table and not key else name or "Rows"
-    return TransactionConflict(
-        f"{rows} that the transaction had read {'was' if key else 'were'} changed meanwhile by another one.",
-        table=table,
-        key=key,
-    )
+    return conflicts.read_changed(table, key)
 
 
 def _has_written(capture: Capture, tables: Iterable[str]) -> bool:
@@ -207,27 +166,21 @@ def _changed_key(
     return key if all(type(value) in _STORED for value in key) else ()
 
 
-def too_long(limit_s: float) -> TransactionConflict:
-    """The conflict of a transaction that cannot finish one more statement in the time that it may keep the lock."""
-    return TransactionConflict(
-        f"This transaction needs the write lock for more than {limit_s:g} s while others wait. Nothing was "
-        'written. Split it, or run it inside raftdjango.transaction.transaction_mode("IMMEDIATE").'
-    )
+class ComparingCursor(ReplicatedCursor):
+    """For statements that are run again: of what they give, it keeps the digest alone."""
 
+    _result: Result | None = None
 
-def locked_here(waited_s: float) -> TransactionConflict:
-    """The conflict of a transaction that another program keeps from writing to the local file."""
-    return TransactionConflict(
-        f"The database is locked: another process or connection has kept SQLite's own write lock on this "
-        f"machine for {waited_s:g} s. Nothing was written; run it again."
-    )
+    def run(self, query: str, params: Any, *, many: bool) -> None:
+        """Execute and read to the end."""
+        self._result = None
+        run = SQLiteCursorWrapper.executemany if many else SQLiteCursorWrapper.execute
+        run(self, query, params)
+        if self.description is not None:
+            self._result = Result()
+            while rows := self.fetch_plain(lambda: sqlite3.Cursor.fetchmany(self, ROWS_AT_ONCE)):
+                self._result.add(rows)
 
-
-def rolled_back(error: sqlite3.Error) -> TransactionConflict:
-    """The conflict of a transaction that SQLite has rolled back by itself, as ON CONFLICT ROLLBACK asks it to."""
-    conflict = TransactionConflict(
-        f"SQLite has rolled back the whole transaction after an error in it ({error}), so nothing can follow in "
-        "it. Nothing was written."
-    )
-    conflict.__cause__ = error
-    return conflict
+    def result(self) -> Result | None:
+        """Of all rows."""
+        return self._result

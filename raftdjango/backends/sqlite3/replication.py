@@ -1,173 +1,158 @@
-"""Connects the parts of one replicated connection: `connection.replication`."""
+"""Builds and connects the parts of one replicated connection: `connection.replication`."""
 
 from __future__ import annotations
 
-import weakref
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db.backends.utils import strip_quotes
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 
-from raftdjango.backends.sqlite3 import modes
 from raftdjango.backends.sqlite3.capture.triggers import Capture
+from raftdjango.backends.sqlite3.django_state import DjangoState
 from raftdjango.backends.sqlite3.freshness import Freshness
+from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
+from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.backends.sqlite3.transaction import Transaction
-from raftdjango.client import connect
-from raftdjango.conf import get_settings
-from raftdjango.exceptions import NotReplicable
-from raftdjango.testing.testcase import Nested
+from raftdjango.backends.sqlite3.write_lock import WriteLock
+from raftdjango.client.socket import SocketClient
+from raftdjango.conf import ENGINE, get_settings
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
-    from raftdjango.backends.sqlite3.base import DatabaseWrapper
-    from raftdjango.backends.sqlite3.capture.tables import TableSpec
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
     from raftdjango.backends.sqlite3.connection import LockedConnection
     from raftdjango.client import NodeClient
-    from raftdjango.entries import WriteSet
+
+
+class Parts(NamedTuple):
+    """The replaceable parts of a connection. The defaults work with this machine's raftnode."""
+
+    client: Callable[[DjangoState], NodeClient] = lambda django: SocketClient(
+        django.alias, pooled=True
+    )
+    transaction: type[Transaction] = Transaction
+    freshness: type[Freshness] = Freshness
+
+
+_USUAL_PARTS = Parts()
+substitutes: dict[str, Parts] = {}
+"""The parts that new connections get in place of the usual ones, by alias."""
 
 
 class Replication:
-    """Replication as one connection sees it."""
+    """Owns the parts of one connection. `attach` builds those that need SQLite's connection."""
 
     capture: Capture
+    freshness: Freshness
     transaction: Transaction
 
-    def __init__(self, wrapper: DatabaseWrapper) -> None:
-        # Weakly, here and below: a wrapper is to go with its thread, not when memory is collected.
-        self._wrapper = weakref.ref(wrapper)
-        self.nested = Nested(weakref.proxy(self))
-        self.freshness = Freshness(weakref.proxy(self))
-        self.last_index = 0
-        """Of the last entry that was written through this connection."""
-        self.commits = 0
-        """How many transactions of this connection have been applied."""
-        self.beginning = False
-        """Set while Django's own BEGIN is executed."""
-        self._client: NodeClient | None = None
-        self._raw: LockedConnection | None = None
-        self.copies_rows = False
-        """Whether rows travel as the statements that write them: see `as_statements`."""
-        self.serves_safe_request = False
-        """Whether the next transaction is the one that `ATOMIC_REQUESTS` opens for a GET, HEAD or OPTIONS."""
-        self.fence = b""  # The migration lock's holder, while this connection migrates.
+    def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
+        self.django = DjangoState(wrapper)
+        self.proposer = Proposer(self.django, partial(_new_client, self.django))
+        self._is_attached = False
 
-    @property
-    def wrapper(self) -> DatabaseWrapper:
-        """The connection as Django sees it."""
-        wrapper = self._wrapper()
-        if wrapper is None:
-            raise ReferenceError("The database connection is gone.")
-        return wrapper
-
-    # -- the connection's life ------------------------------------------------------------------
-
-    def attach(self, raw: LockedConnection) -> None:
-        """Take a new connection under guard."""
-        raw.isolation_level = None
-        # Without it INSERT OR REPLACE would delete rows that no trigger sees.
-        raw.execute("PRAGMA recursive_triggers = ON")
-        raw.execute("PRAGMA temp_store = MEMORY")
-        # See `forking`.  And pages of a block in SQLite's log would look as if another program had written.
-        raw.execute("PRAGMA cache_spill = OFF")
-        self.capture = Capture(raw)
+    def attach(self, connection: LockedConnection) -> None:
+        """Make a new connection to SQLite a replicated one."""
+        django, proposer = self.django, self.proposer
+        connection.isolation_level = None
+        # Without this, INSERT OR REPLACE would delete rows that no trigger sees.
+        connection.execute("PRAGMA recursive_triggers = ON")
+        connection.execute("PRAGMA temp_store = MEMORY")
+        # Uncommitted pages in SQLite's log would look as if another program had written to the
+        # file, and a forked child could not close the connection safely.
+        connection.execute("PRAGMA cache_spill = OFF")
+        self.capture = Capture(connection)
         self.capture.forbid_changes()
-        raw.guard_by(self.capture.guard)
-        self.transaction = Transaction(weakref.proxy(self))
-        self.nested.reset()
-        self.freshness.forget()
-        self._raw = raw
+        connection.guard_by(self.capture.guard)
+        local, parts = LocalTransaction(self.capture), substitutes.get(django.alias, _USUAL_PARTS)
+        lock = WriteLock(
+            django.alias,
+            local.busy_timeout_ms() / 1000,
+            client=lambda: proposer.client,
+            new_client=partial(_new_client, django),
+            later_holders=partial(_later_holders, django.alias),
+        )
+        self.freshness = parts.freshness(django, local, proposer.refresh)
+        self.transaction = parts.transaction(django, local, lock, proposer, self.freshness)
+        self._is_attached = True
 
-    def detach(self) -> None:
-        """The connection is about to be closed."""
-        if self._raw is not None:
-            self._raw = None
-            self.transaction.forget()
-        self.nested.reset()
-        if self._client is not None:
-            self._client.close()  # That ends the locks of its transaction.
-
-    def forget_process(self) -> None:
-        """In a forked child: everything is the parent's, and goes on there."""
-        if self._raw is not None:
-            self._raw = None
-            self.transaction.forget(in_child=True)
-        self._client = None
+    def detach(self, *, in_child: bool = False) -> None:
+        """Let go of a connection that is being closed, or that a forked child has inherited."""
+        if self._is_attached:
+            self._is_attached = False
+            self.transaction.forget(in_child=in_child)
+        if in_child:
+            self.proposer.forget_client()
+        else:
+            self.proposer.disconnect()  # This ends the locks of the open transaction.
 
     @property
     def client(self) -> NodeClient:
-        """This connection's way to its node; connects at its first call."""
-        if self._client is None:
-            self._client = self.new_client()
-        return self._client
+        """The client through which this connection talks to its raftnode."""
+        return self.proposer.client
 
-    def new_client(self) -> NodeClient:
-        """Another way to the same node."""
-        client = connect(self.wrapper.alias)
-        if (bind := getattr(client, "bind", None)) is not None:
-            bind(self.wrapper)
-        return client
-
-    def forget_client(self) -> None:
-        """Ask for a client anew: the test runner has switched the alias over."""
-        client, self._client = self._client, None
-        if client is not None:
-            client.close()
-
-    # -- the state of the connection ------------------------------------------------------------
+    @property
+    def last_index(self) -> int:
+        """The log index of the last write of this connection."""
+        return self.proposer.last_index
 
     @property
     def is_aborted(self) -> bool:
         """Whether the open transaction can only be rolled back."""
-        return self._raw is not None and self.transaction.aborted is not None
+        return self._is_attached and self.transaction.aborted is not None
 
     @property
     def has_write_lock(self) -> bool:
         """Whether the open transaction has the cluster's write lock."""
-        return self._raw is not None and self.transaction.lock.hold is not None
+        return self._is_attached and self.transaction.lock.hold is not None
 
-    def in_autocommit(self) -> bool:
-        """Whether a statement now would be a transaction of its own."""
-        return self.wrapper.autocommit or self.nested.in_autocommit()
-
-    def in_djangos_own_block(self) -> bool:
-        """Whether a statement now would be the first of a transaction that `delete()` or `bulk_create()` has opened."""
-        blocks = self.wrapper.atomic_blocks
-        is_outermost = len(blocks) == 1 and self.wrapper.commit_on_exit
-        return is_outermost and not blocks[0].savepoint and not self.transaction.block.script.count
-
-    def mode(self, name: str | None) -> modes.Mode:
-        """The mode of a transaction that begins now; `name` is the one that its BEGIN asks for."""
-        name = modes.NAMES.get(name or self.wrapper.transaction_mode or "")  # type: ignore[attr-defined]
-        is_safe, self.serves_safe_request = self.serves_safe_request, False
-        return modes.chosen(self.wrapper.alias) or modes.Mode(
-            name or (modes.DEFERRED if is_safe else None)
-        )
-
-    def spec(self, name: str) -> TableSpec | None:
-        """Describe a table; None if its rows cannot be replicated."""
-        try:
-            return self.capture.spec(strip_quotes(name))
-        except NotReplicable:
-            return None
+    def refresh(self) -> int:
+        """Wait until this machine has applied all that is committed now, and return that index."""
+        self.django.wrapper.ensure_connection()
+        return self.freshness.refresh(get_settings().commit_timeout_s)
 
     @contextmanager
     def as_statements(self) -> Iterator[None]:
-        """Within it writes travel as statements, not as rows: flush, sequence resets, DDL copying."""
-        before, self.copies_rows = self.copies_rows, True
+        """Replicate the writes inside as their SQL, and not as the rows that they change."""
+        before, self.django.writes_as_statements = self.django.writes_as_statements, True
         try:
             yield
         finally:
-            self.copies_rows = before
+            self.django.writes_as_statements = before
 
-    # -- the client -----------------------------------------------------------------------------
 
-    def refresh(self, *, timeout_s: float | None = None) -> int:
-        """Wait until all that was committed before is applied here; the index applied."""
-        return self.freshness.refresh(timeout_s or get_settings().commit_timeout_s)
+def replication_of(connection: Any) -> Replication:
+    """Return the `Replication` of one of Django's connections, which must be a replicated one."""
+    replication: Replication = connection.replication
+    return replication
 
-    def verifiable(self, write_set: WriteSet) -> WriteSet:
-        """In the tests' verify mode: with a digest of the tables as they are now."""
-        verify: Any = getattr(self.client, "verifiable", None)
-        with self.capture.connection.plain():
-            return verify(self.capture.connection, write_set) if verify else write_set
+
+def check_installed(alias: str) -> None:
+    """Refuse a database whose commands, checks and admin page would be missing.
+
+    A system check cannot find this, since Django runs only the checks of installed applications.
+    """
+    if not substitutes and apps.apps_ready and not apps.is_installed("raftdjango"):
+        raise ImproperlyConfigured(
+            f"DATABASES[{alias!r}] has the engine {ENGINE!r}, but 'raftdjango' is not in "
+            'INSTALLED_APPS. Add it: INSTALLED_APPS += ["rest_framework", "raftdjango"]'
+        )
+
+
+def _new_client(django: DjangoState) -> NodeClient:
+    return substitutes.get(django.alias, _USUAL_PARTS).client(django)
+
+
+def _later_holders(alias: str) -> list[Callable[[], None]]:
+    """Return a function that yields each write lock of this thread further down in `DATABASES`."""
+    aliases = list(connections.settings)
+    if alias not in aliases[:-1]:
+        return []
+    later = aliases[aliases.index(alias) + 1 :]
+    found = [getattr(connections[each], "replication", None) for each in later]
+    return [each.transaction.yield_lock for each in found if each and each.has_write_lock]

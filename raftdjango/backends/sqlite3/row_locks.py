@@ -20,6 +20,7 @@ from django.db.models.sql import compiler
 from django.db.models.sql.constants import CURSOR, MULTI, SINGLE
 
 from raftdjango.backends.sqlite3.blind.by_key import converter
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.entries import LockedRow, Wanted
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ class SQLCompiler(compiler.SQLCompiler):
             return extra
         columns = []
         for alias, name in self._tables_to_lock().items():
-            if (spec := self.connection.replication.spec(name)) is not None:
+            if (spec := replication_of(self.connection).transaction.local.spec(name)) is not None:
                 tables.append(spec.table)
                 for column in (spec.table.columns[place] for place in spec.table.key):
                     # A plus hides the declared type, so the driver gives the stored value.  It may cost an index.
@@ -107,11 +108,12 @@ class SQLCompiler(compiler.SQLCompiler):
             or query.explain_info
             or result_type not in {MULTI, SINGLE}
             or self.connection.get_autocommit()
-            or self.connection.replication.nested.active
         ):
             return super().execute_sql(result_type, *args, **kwargs)
         self.connection.ensure_connection()
-        transaction: Transaction = self.connection.replication.transaction
+        transaction = replication_of(self.connection).transaction
+        if not transaction.takes_locks:
+            return super().execute_sql(result_type, *args, **kwargs)
         transaction.for_update, self._locks_rows = Wanted.WAIT, True
         if query.select_for_update_nowait:
             transaction.for_update = Wanted.NOWAIT
@@ -137,31 +139,33 @@ class SQLCompiler(compiler.SQLCompiler):
                 )
             can_lock = self._has_own_keys if wanted is Wanted.SKIP else self._tables
             if not can_lock and wanted is not Wanted.WAIT:
-                transaction.block.script.forget(cursor.answer)
+                transaction.progress.history.forget(cursor.answer)
                 transaction.for_update = wanted = Wanted.WAIT
                 continue
-            claims = [self._claims_of(row) for row in rows]
+            table_rows = [self._table_rows_of(row) for row in rows]
             # An outer join without a match has no row to lock.
-            named = (claim for row in claims for claim in row if None not in claim.values)
+            named = (each for row in table_rows for each in row if None not in each.values)
             taken = transaction.lock_rows(named, wanted, cursor.answer)
             if taken == []:
                 break
             if taken:
                 others = set(taken)
-                self._narrow(~self._any_of([row for row in claims if not others.isdisjoint(row)]))
+                self._narrow(
+                    ~self._any_of([row for row in table_rows if not others.isdisjoint(row)])
+                )
         if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX:
             # A queue worker may pass over any row, so a job that has come since is no conflict in its replay.
             executed = self.as_sql()[0]
-            self._narrow(self._any_of(claims))
+            self._narrow(self._any_of(table_rows))
             self.query.clear_limits()
             self.query.set_limits(high=len(rows))
             sql, params = self.as_sql()
-            transaction.block.script.rewrite(
+            transaction.progress.history.rewrite(
                 executed, lambda step: replace(step, sql=sql, params=params)
             )
         return rows
 
-    def _claims_of(self, row: Sequence[Any]) -> list[LockedRow]:
+    def _table_rows_of(self, row: Sequence[Any]) -> list[LockedRow]:
         """The rows of tables that a row of the result is made of."""
         keys = iter(row[len(row) - sum(len(table.key) for table in self._tables) :])
         return [

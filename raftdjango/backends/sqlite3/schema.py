@@ -10,17 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import schema
 
+from raftdjango.backends.sqlite3.replication import replication_of
+
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from types import TracebackType
 
-    from raftdjango.backends.sqlite3.base import DatabaseWrapper
-
 
 class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
     """Django's, replicated."""
-
-    connection: DatabaseWrapper
 
     def _remake_table(self, *args: Any, **kwargs: Any) -> None:
         """As Django's; the rows it copies are no news to any node, so the copying travels."""
@@ -33,7 +31,9 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
             super()._alter_many_to_many(*args, **kwargs)  # type: ignore[misc]
 
     def _copying(self) -> AbstractContextManager[None]:
-        return nullcontext() if self.collect_sql else self.connection.replication.as_statements()
+        return (
+            nullcontext() if self.collect_sql else replication_of(self.connection).as_statements()
+        )
 
     def __exit__(
         self,

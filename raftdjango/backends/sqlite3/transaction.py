@@ -1,18 +1,24 @@
 """A connection's transaction, from its beginning to its commit.
 
-1. **Begin.**  The worker opens a local SQLite transaction.  The mode says when it takes the write lock.
-2. **Lock.**  It waits until the leader grants the cluster's write lock, and this machine shows all earlier writes.
-3. **Execute.**  Statements run in the local transaction, where triggers capture the rows that they change.  The
-   worker remembers each statement, and what the project's code was told of it.
-4. **Commit.**  It rolls the local transaction back and proposes the rows, which releases the lock.  The entry
-   names its snapshot, and the appliers reject it if another write came in between.
-5. **Replay.**  A transaction that has read without the lock, or has lost it, takes the lock and executes its
-   statements again, without the project's code.  If an answer has changed, that is a `TransactionConflict`.
+1. **Begin.** The worker opens a local SQLite transaction. The mode says when it takes the write
+   lock.
+2. **Lock.** The worker waits until the leader grants the cluster's write lock, and until this
+   machine shows all earlier writes.
+3. **Execute.** Statements run in the local transaction, where triggers capture the rows that they
+   change. The history keeps each statement with the answer that the project's code got.
+4. **Commit.** The worker rolls the local transaction back and proposes the captured rows, which
+   releases the lock. The entry names its snapshot, and the appliers reject it if another write came
+   in between.
+5. **Replay.** A transaction that has read without the lock, or has lost it, takes the lock and
+   executes its history again, without the project's code. If an answer has changed, the project's
+   code gets a `TransactionConflict`.
 
-A write outside of transactions travels unexecuted if it can.  Otherwise it is a short transaction of its own.
+A write outside of transactions is sent unexecuted if it can be (`autocommit.py`). Otherwise it is a
+short transaction of its own.
 
-The watchdog's thread has a transaction yield the lock, but never while the owner is in one of these methods.  It
-can only ask the owner to yield there.
+Two things can break into these steps. The watchdog's thread has an idle transaction yield the lock;
+a mutex keeps it out while the connection's own thread is here. And a signal handler can raise an
+exception, or use the connection, between any two lines.
 """
 
 from __future__ import annotations
@@ -22,43 +28,47 @@ import functools
 import sqlite3
 import threading
 import time
+import weakref
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from django.db import OperationalError
 
-from raftdjango.backends.sqlite3 import autocommit as unexecuted
-from raftdjango.backends.sqlite3 import commit, modes, replay, writes
-from raftdjango.backends.sqlite3 import large_inserts as pieces
-from raftdjango.backends.sqlite3.capture.journal import changed_rows
-from raftdjango.backends.sqlite3.history import Answer, Script, Statement, Step
-from raftdjango.backends.sqlite3.keys import Keys, ToldKeys
-from raftdjango.backends.sqlite3.local_transaction import (
-    Interrupted,
-    LocalTransaction,
-    Snapshot,
-    State,
+from raftdjango.backends.sqlite3 import (
+    autocommit,
+    conflicts,
+    large_deletes,
+    large_inserts,
+    modes,
+    refusals,
 )
+from raftdjango.backends.sqlite3.capture.journal import changed_rows, operations
+from raftdjango.backends.sqlite3.explain import ANY_TABLE
+from raftdjango.backends.sqlite3.history import Answer, History
+from raftdjango.backends.sqlite3.keys import Keys, ToldKeys
+from raftdjango.backends.sqlite3.local_transaction import Interrupted, State
 from raftdjango.backends.sqlite3.modes import Mode
-from raftdjango.backends.sqlite3.write_lock import WriteLock
+from raftdjango.backends.sqlite3.replay import replay
+from raftdjango.backends.sqlite3.verdicts import CAME_FIRST, raise_verdict
+from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.client import INTERRUPTED, LockedOut
-from raftdjango.entries import Wanted
+from raftdjango.conf import get_settings
+from raftdjango.entries import Reads, Wanted, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionConflict
 from raftdjango.row_names import row_name
-from raftdjango.sql.classify import (
-    SAVEPOINTS,
-    WRITES,
-    Kind,
-    begun_mode,
-    savepoint_name,
-)
+from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind, begun_mode, savepoint_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
-    from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.backends.sqlite3.write_lock import Hold
+    from raftdjango.backends.sqlite3.capture.triggers import Journal
+    from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.backends.sqlite3.django_state import DjangoState
+    from raftdjango.backends.sqlite3.freshness import Freshness
+    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
+    from raftdjango.backends.sqlite3.proposer import Proposer
+    from raftdjango.backends.sqlite3.write_lock import Hold, WriteLock
+    from raftdjango.client import Outcome
     from raftdjango.entries import ChangeWhere, LockedRow
 
 P = ParamSpec("P")
@@ -66,45 +76,41 @@ R = TypeVar("R")
 
 LOCAL_WAIT_S = 1.0
 """How long a holder waits for SQLite's own write lock before it lets other machines go first."""
+ATTEMPTS_MAX = 50
+"""How often the worker proposes a transaction that keeps losing the write lock on its way."""
 
 
 @dataclass(slots=True)
-class Block:
-    """What the worker knows of one transaction: an outermost `atomic()`, or a single statement outside of one."""
+class Progress:
+    """How far one transaction has come. Each transaction gets a new one."""
 
     mode: Mode
     keys: Keys
     locks_to_read: bool
-    """Whether its next query takes the write lock.  One that has read goes on reading its snapshot if it yields."""
-    script: Script = field(default_factory=Script)
-    savepoints: list[str] = field(default_factory=list)
-    snapshot: Snapshot = field(default_factory=Snapshot)
-    """The snapshot on which all its answers hold."""
+    """Whether the next query takes the write lock. After a yield, queries go on without it."""
+    history: History = field(default_factory=History)
     is_intact: bool = False
-    """Whether the local transaction is where the script ends.  If not, the next statement needs a replay."""
-    writes: bool = False
-    """Whether it has tried to write."""
-    changes_schema: bool = False
+    """Whether the local transaction has executed the whole history. If not, a replay is due."""
     condition: ChangeWhere | None = None
-    """Its only statement, a large DELETE that was counted and not executed."""
-    alone: Statement | None = None
-    """The statement outside of transactions.  Its code is told nothing before the commit."""
+    """The transaction's only statement, if that is a large DELETE whose rows were only counted."""
+    single: UserStatement | None = None
+    """The statement, if it is a transaction of its own. Its answer is given after the commit."""
     failure: sqlite3.Error | None = None
-    """What that statement raises once the rows before its error are committed."""
+    """The error that a single statement raises once the rows before the error are committed."""
     is_ending: bool = False
-    """Whether its commit or rollback has begun.  If a signal handler breaks that off, it is never committed again."""
+    """Whether commit or rollback has begun. If a signal breaks that off, no commit may follow."""
     met_outage: bool = False
-    """Whether it was without the lock because the leader or the raftnode was away."""
+    """Whether the transaction was without the lock because the leader or raftnode was away."""
     was_in_pieces: bool = False
-    """Whether it was proposed in pieces already.  After its replay it travels whole, under the lock."""
+    """Whether it was proposed in pieces. After a replay it is sent whole, under the lock."""
     local_wait_s: float = 0.0
-    """How long another program has kept it from writing to the local file."""
+    """How long another program has kept the transaction from writing to the local file."""
 
 
-def _owners(
+def _without_watchdog(
     method: Callable[Concatenate[Transaction, P], R],
 ) -> Callable[Concatenate[Transaction, P], R]:
-    """Keep the watchdog out while the transaction's own thread is in the method."""
+    """Keep the watchdog out while the connection's own thread is in the method."""
 
     @functools.wraps(method)
     def guarded(self: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -119,95 +125,124 @@ def _owners(
 
 
 class Transaction:
-    """The transactions of one connection, one after the other."""
+    """Runs the transactions of one connection, one after the other."""
 
-    def __init__(self, replication: Replication) -> None:
-        self.replication = replication
-        self.local = LocalTransaction(replication.capture)
-        ((timeout_ms,),) = self.local.connection.rows("PRAGMA busy_timeout")
-        self.lock = WriteLock(replication, timeout_ms / 1000)
-        self.block = self._new_block(Mode())
+    def __init__(
+        self,
+        django: DjangoState,
+        local: LocalTransaction,
+        lock: WriteLock,
+        proposer: Proposer,
+        freshness: Freshness,
+    ) -> None:
+        self.django = django
+        self.local = local
+        self.lock = lock
+        self.proposer = proposer
+        self.freshness = freshness
+        weak = weakref.proxy(self)  # The watchdog must not keep a finished thread's connection.
+        lock.ask_to_yield = lambda hold, idle_s: weak.yield_lock(hold, idle_s=idle_s)
+        self.progress = self._new_progress(Mode())
         self.is_open = False
         self.aborted: ReplicationError | None = None
-        """The error that ended the transaction.  Everything in it raises that again, until it is rolled back."""
+        """The error that ended the transaction. Every statement raises it until the rollback."""
         self.for_update: Wanted | None = None
-        """Set by the compiler while it executes a query with `select_for_update()`."""
+        """The compiler sets this while it executes a query with `select_for_update()`."""
         self._mutex = threading.RLock()
         self._idle_since = 0.0
         self._is_switching = False
-        """Whether the worker waits for the lock, replays or commits.  A signal handler cannot write then."""
+        """Whether the worker locks, replays or commits. A signal handler may not write then."""
         self._is_forgotten = False
 
-    # -- begin ----------------------------------------------------------------------------------
+    @property
+    def takes_locks(self) -> bool:
+        """Whether other transactions may run beside this one, so that it has to take locks."""
+        return True
 
-    @_owners
+    @property
+    def pins_keys(self) -> bool:
+        """Whether an INSERT needs a parameter for its automatic key, for the sake of a replay."""
+        return True
+
+    # -- 1. begin -------------------------------------------------------------------------------
+
+    @_without_watchdog
     def begin(self, mode_name: str | None = None) -> None:
-        """Begin a transaction, in the mode that its BEGIN names unless the project has chosen one."""
-        replication = self.replication
+        """Begin a transaction, in the mode that its BEGIN names unless the project chose one."""
         self.roll_back()
-        replication.freshness.before_block()
-        self.block, self.is_open = self._new_block(replication.mode(mode_name)), True
+        self.freshness.before_transaction()
+        progress = self._new_progress(self.django.next_mode(mode_name))
+        self.progress, self.is_open = progress, True
         try:
-            if self.block.mode.name == modes.IMMEDIATE:
-                self.block.met_outage = not self.lock.take(self.block.mode, optional=True)
-                self.block.locks_to_read = not self.block.met_outage
+            if progress.mode.name == modes.IMMEDIATE:
+                progress.met_outage = not self.lock.take(progress.mode, optional=True)
+                progress.locks_to_read = not progress.met_outage
             self.local.open_to_read()
-            self.block.is_intact = True
+            progress.is_intact = True
         except BaseException:
             self.roll_back()
             raise
 
-    def _new_block(self, mode: Mode) -> Block:
-        return Block(mode, Keys(self.local.capture), locks_to_read=mode.name != modes.DEFERRED)
+    def _new_progress(self, mode: Mode) -> Progress:
+        return Progress(mode, Keys(self.local.capture), locks_to_read=mode.name != modes.DEFERRED)
 
     def _ensure_begun(self) -> None:
-        """With autocommit switched off, a transaction begins with its first statement."""
-        self.check()
-        if not self.is_open or self.block.is_ending:
+        """Begin a transaction with its first statement, as SQLite does when autocommit is off."""
+        self._raise_if_aborted()
+        if not self.is_open or self.progress.is_ending:
             self.begin()
 
-    # -- lock -----------------------------------------------------------------------------------
+    def begins_implicit_block(self) -> bool:
+        """Return whether the next statement is the first of a `delete()` or `bulk_create()`."""
+        return self.django.in_implicit_block() and not self.progress.history.count
 
-    @_owners
+    # -- 2. lock --------------------------------------------------------------------------------
+
+    @_without_watchdog
     def take_lock(self) -> None:
         """Take the write lock now, whatever the mode is."""
         self._ensure_begun()
-        if not self.replication.nested.active:
+        if self.takes_locks:
             self._prepare(needs_lock=True)
 
     def _prepare(
         self, *, writes: bool = False, needs_lock: bool = False, reads: bool = False
     ) -> None:
-        """Have the lock if the next statement needs it, and a local transaction in which all earlier ones have run."""
-        block, lock = self.block, self.lock
-        writes |= block.writes
+        """Take the lock if the next statement needs it, and replay the history if that is due."""
+        progress, lock = self.progress, self.lock
+        writes |= progress.history.writes
         self._is_switching = True
         while True:
             try:
-                if lock.hold is not None and lock.hold.must_yield():
+                if lock.must_yield():
                     self._yield()
-                if lock.hold is None and (writes or needs_lock or (reads and block.locks_to_read)):
+                if lock.hold is None and (
+                    writes or needs_lock or (reads and progress.locks_to_read)
+                ):
                     self._wait_for_lock(optional=not (writes or needs_lock))
-                if not block.is_intact or (writes and self.local.state is not State.WRITING):
+                if not progress.is_intact or (writes and self.local.state is not State.WRITING):
                     self._replay(writes=writes)
             except Interrupted:
                 self._yield_in_statement()
             else:
-                self._is_switching = block.is_ending
+                self._is_switching = progress.is_ending
                 return
 
     def _wait_for_lock(self, *, optional: bool) -> None:
         try:
-            if self.lock.take(self.block.mode, optional=optional):
+            if self.lock.take(self.progress.mode, optional=optional):
                 self._close_local()
             else:
-                self.block.met_outage = True
+                self.progress.met_outage = True
         except ClusterUnavailable as error:
             if not optional:
-                self.abort(error)
+                self._abort(error)
 
-    def give_way(self, hold: Hold | None = None, *, idle_s: float | None = None) -> None:
-        """From any thread: have the transaction yield the write lock at once, or only if it has been idle so long."""
+    def yield_lock(self, hold: Hold | None = None, *, idle_s: float | None = None) -> None:
+        """Give the write lock up at once, or only after `idle_s` without a statement.
+
+        Any thread may call this. If the connection's own thread is busy, that one yields.
+        """
         hold = hold or self.lock.hold
         if hold is None or hold is not self.lock.hold:
             return
@@ -223,7 +258,7 @@ class Transaction:
                 self._mutex.release()
 
     def _yield(self) -> None:
-        """Let the next transaction have the write lock.  One that has only read keeps its snapshot."""
+        """Pass the write lock on. A transaction that has only read keeps its snapshot."""
         try:
             if self.local.state is State.WRITING:
                 self._close_local()
@@ -234,31 +269,31 @@ class Transaction:
     def _reserve_keys(self) -> None:
         hold = self.lock.hold
         if hold is not None and hold.is_lost:
-            self.block.met_outage = True
-        elif hold is not None and self.block.alone is None:
-            self.block.keys.reserve(self.replication.client, hold.token)
+            self.progress.met_outage = True
+        elif hold is not None and self.progress.single is None:
+            self.progress.keys.reserve(self.proposer.client, hold.token)
 
     def _yield_in_statement(self) -> None:
         hold = self.lock.hold
         if hold and not hold.has_progressed and time.monotonic() - hold.since >= hold.limit_s:
-            self.abort(replay.too_long(hold.limit_s))
+            self._abort(conflicts.too_long(hold.limit_s))
         self._yield()
 
-    @_owners
+    @_without_watchdog
     def lock_rows(
         self, rows: Iterable[LockedRow], wanted: Wanted, answer: Answer
     ) -> list[LockedRow] | None:
         """Lock the rows that a query has given as this answer.
 
-        Returns those that others have, or None if the rows may have changed.  Unless the result is an empty list,
-        the query is forgotten and has to be executed again.
+        Return the rows that others have locked, or None if the rows may have changed. Unless the
+        result is an empty list, the history forgets the query, and the caller executes it again.
         """
         taken = None
         try:
-            taken = self._lock_rows(list(rows), wanted) if self.block.is_intact else None
+            taken = self._lock_rows(list(rows), wanted) if self.progress.is_intact else None
         finally:
             if taken != []:
-                self.block.script.forget(answer)
+                self.progress.history.forget(answer)
         return taken
 
     def _lock_rows(self, rows: list[LockedRow], wanted: Wanted) -> list[LockedRow] | None:
@@ -280,89 +315,101 @@ class Transaction:
             return taken or None
         return taken
 
-    # -- execute --------------------------------------------------------------------------------
+    # -- 3. execute -----------------------------------------------------------------------------
 
-    @_owners
-    def execute(self, cursor: ReplicatedCursor, sql: str, params: Any, *, many: bool) -> None:
+    @_without_watchdog
+    def execute(self, statement: UserStatement) -> None:
         """Execute one of the project's statements."""
-        replication = self.replication
-        statement = Statement(cursor, sql, params, many=many, as_statement=replication.copies_rows)
-        if self._is_switching:
-            if statement.kind is not Kind.READ:
+        django, kind = self.django, statement.kind
+        statement.as_statement = django.writes_as_statements
+        if self._is_switching:  # Only a signal handler gets here.
+            if kind is not Kind.READ:
                 raise OperationalError(INTERRUPTED)
             self.local.run(statement.run)
             return
-        if self.is_open and replication.wrapper.autocommit and not replication.beginning:
-            self.roll_back()  # A signal handler's exception has broken off its beginning or its end.
-        if self.aborted is not None and statement.kind is Kind.SAVEPOINT:
-            return  # If it failed with autocommit off, Django would stay inside `atomic()` for ever.
-        self.check()
-        replication.nested.settle(statement.kind)
-        if replication.beginning and (mode := begun_mode(sql)) is not None:
+        if self.is_open and django.wrapper.autocommit and not django.is_beginning:
+            self.roll_back()  # A signal handler's exception has broken off a begin or an end.
+        if self.aborted is not None and kind is Kind.SAVEPOINT:
+            return  # If this failed with autocommit off, Django would stay in `atomic()` for ever.
+        self._raise_if_aborted()
+        self._check_and_execute(statement)
+
+    def _check_and_execute(self, statement: UserStatement) -> None:
+        local, kind = self.local, statement.kind
+        if self.django.is_beginning and (mode := begun_mode(statement.sql)) is not None:
             self.begin(mode)
             return
-        writes.check(replication, statement)
+        if kind is not Kind.READ and kind is not Kind.WRITE:
+            refusals.refuse_unreplicable(statement, self.django, in_transaction=self.is_open)
+            may_wait = local.state is not State.WRITING  # A writer keeps the applier waiting.
+            refusals.refuse_early_trigger(statement, self.proposer, may_wait=may_wait)
         try:
-            self._execute(statement)
+            self._dispatch(statement)
         except sqlite3.Error as error:
-            if self.local.state is not State.IDLE and not self.local.connection.in_transaction:
-                self._end_with(replay.rolled_back(error))
+            if local.state is not State.IDLE and not local.connection.in_transaction:
+                self._end_with(conflicts.rolled_back(error))
             raise
 
-    def _execute(self, statement: Statement) -> None:
-        replication, kind = self.replication, statement.kind
+    def _dispatch(self, statement: UserStatement) -> None:
+        kind = statement.kind
         if kind is Kind.PRAGMA and not self.is_open:
             self.local.run(statement.run)
-        elif kind is Kind.PRAGMA or kind in SAVEPOINTS or not replication.in_autocommit():
-            self._execute_in_block(statement)
+        elif kind is Kind.PRAGMA or kind in SAVEPOINTS or not self._in_autocommit():
+            self._ensure_begun()
+            if kind is Kind.READ:
+                self.freshness.inside_transaction(self._renew)
+            self._execute_in_transaction(statement)
         elif kind is Kind.READ:
-            replication.freshness.before_statement()
+            self.freshness.before_statement()
             self.local.run(statement.run)
-        elif unexecuted.send(replication, statement):
-            pass
-        elif replication.nested.active:
-            replication.nested.autocommit(statement)
         else:
-            self._execute_alone(statement)
+            self._write_in_autocommit(statement)
 
-    def _execute_in_block(self, statement: Statement) -> None:
-        self._ensure_begun()
-        kind, nested = statement.kind, self.replication.nested
-        if kind is Kind.READ:
-            self.replication.freshness.inside_block()
-        if nested.active:
-            self.lock.end()  # The transaction that `TestCase` opens takes no lock.
-            self.perform(statement)
-            if self.local.state is State.READING:
-                self._remember(statement)
+    def _in_autocommit(self) -> bool:
+        return self.django.wrapper.autocommit
+
+    def _write_in_autocommit(self, statement: UserStatement) -> None:
+        """Send the statement unexecuted, or else commit it as a transaction of its own."""
+        if autocommit.send(self.local.capture, self.proposer, statement, self._schema_version):
             return
-        if kind is not Kind.WRITE or not self._only_counted(statement):
-            while not self._try_in_block(statement):
+        progress = self.progress = self._new_progress(self.django.next_mode(None))
+        progress.single, progress.history.writes, self.is_open = statement, True, True
+        self.commit()
+        if progress.failure is not None:
+            raise progress.failure
+
+    def _schema_version(self) -> int:
+        return self.local.capture.follow_version(self.local.snapshot)
+
+    def _execute_in_transaction(self, statement: UserStatement) -> None:
+        if statement.kind is not Kind.WRITE or not self._count_large_delete(statement):
+            while not self._try_in_transaction(statement):
                 pass
 
-    def _try_in_block(self, statement: Statement) -> bool:
-        """Execute and remember a statement; return False if it has to begin anew."""
-        block, kind = self.block, statement.kind
+    def _try_in_transaction(self, statement: UserStatement) -> bool:
+        """Execute a statement and add it to the history. Return False if it must begin again."""
+        progress, kind = self.progress, statement.kind
         if (
             kind in SAVEPOINTS
-            and not block.is_intact
-            and self.note_savepoint(statement.kind, savepoint_name(statement.sql))
+            and not progress.is_intact
+            and self._note_savepoint(kind, savepoint_name(statement.sql))
         ):
-            block.script.add(Step.of(statement, Answer(None)))  # That needs no lock.
+            # The replay will execute it, so it needs no lock now.
+            progress.history.add(statement.step(Answer(None)))
             return True
-        if kind not in SAVEPOINTS or not block.is_intact:
+        if kind not in SAVEPOINTS or not progress.is_intact:
             reads = self.for_update in (None, Wanted.WAIT)
             self._prepare(
                 writes=kind in WRITES, needs_lock=self.for_update is Wanted.WAIT, reads=reads
             )
-            block.locks_to_read &= not reads
+            progress.locks_to_read &= not reads
         capture, hold = self.local.capture, self.lock.hold
         locked = (
             hold.locked_tables if hold and kind is Kind.WRITE and not statement.has_waited else ()
         )
         before = capture.length() if locked else 0
         try:
-            self.perform(statement)
+            self._perform(statement)
         except Interrupted:
             self._yield_in_statement()
             return False
@@ -371,204 +418,241 @@ class Transaction:
         except Exception as error:
             self._remember(statement, error)
             raise
-        # A writer of a locked row waits before its code is told how many rows it has changed.
+        # A writer of a locked row waits before its code learns how many rows it has changed.
         if locked and self._lock_rows(changed_rows(capture, before, locked), Wanted.WAIT) is None:
             statement.has_waited = True
             return False
         self._remember(statement)
         return True
 
-    def _only_counted(self, statement: Statement) -> bool:
-        """Count the rows of a large `QuerySet.delete()` instead of deleting them, so that only its condition travels."""
-        block = self.block
-        if not (self.replication.in_djangos_own_block() and statement.sql.startswith("DELETE")):
+    def _count_large_delete(self, statement: UserStatement) -> bool:
+        """Answer a large `QuerySet.delete()` by counting its rows. Return False for any other."""
+        progress = self.progress
+        if not (self.begins_implicit_block() and statement.sql.startswith("DELETE")):
             return False
         self._prepare(needs_lock=True)
         self.follow_schema()
-        condition = unexecuted.large_delete(self.replication, statement)
+        condition = large_deletes.count_instead(self.local.capture, self.proposer, statement)
         if condition is not None:
             self._remember(statement)
             self._close_local()
-            block.writes, block.condition = True, condition
+            progress.history.writes, progress.condition = True, condition
         return condition is not None
 
-    def _execute_alone(self, statement: Statement) -> None:
-        block = self.block = self._new_block(self.replication.mode(None))
-        block.alone, block.writes, self.is_open = statement, True, True
-        self.commit()
-        if block.failure is not None:
-            raise block.failure
-
-    def perform(self, statement: Statement) -> None:
-        """Execute a statement in the local transaction, for the first time or in a replay."""
-        nested = self.replication.nested
-        if statement.kind in WRITES:
-            if nested.active and nested.takes_write(statement):
-                return
-            self.block.writes = True
-            self.block.changes_schema |= statement.kind is Kind.SCHEMA or statement.as_statement
-            writes.capture(self.local, statement)
-        elif statement.kind is Kind.RELEASE and nested.is_outermost(savepoint_name(statement.sql)):
-            nested.commit(savepoint_name(statement.sql), statement)
+    def _perform(self, statement: UserStatement) -> None:
+        """Run a statement in the local transaction, for the first time or in a replay."""
+        kind, history = statement.kind, self.progress.history
+        if kind in WRITES:
+            history.writes = True
+            history.changes_schema |= kind is Kind.SCHEMA or statement.as_statement
+            execute_write(self.local, statement)
         else:
             self.local.run(statement.run)
-            if statement.kind in SAVEPOINTS:
-                self.note_savepoint(statement.kind, savepoint_name(statement.sql))
+            if kind in SAVEPOINTS:
+                self._note_savepoint(kind, savepoint_name(statement.sql))
 
-    def note_savepoint(self, kind: Kind, name: str) -> bool:
-        """Follow a statement about a savepoint; return False if there is none of that name."""
-        names = self.block.savepoints
-        if kind is Kind.SAVEPOINT:
-            names.append(name)
-        elif name in names:
-            del names[len(names) - names[::-1].index(name) - (kind is Kind.RELEASE) :]
-        else:
-            return False
-        if kind is Kind.ROLLBACK_TO:
+    def _note_savepoint(self, kind: Kind, name: str) -> bool:
+        is_known = self.progress.history.note_savepoint(kind, name)
+        if is_known and kind is Kind.ROLLBACK_TO:
             self.local.capture.undone()
-        return True
+        return is_known
 
-    def _remember(self, statement: Statement, error: Exception | None = None) -> None:
+    def _remember(self, statement: UserStatement, error: Exception | None = None) -> None:
         answer = statement.cursor.answer = statement.answer(error)
-        self.block.script.add(Step.of(statement, answer))
+        self.progress.history.add(statement.step(answer))
         if self.lock.hold is not None:
             self.lock.hold.has_progressed = True
 
-    @_owners
+    @_without_watchdog
     def keeping_keys(self, insert: Callable[[], R], told: Callable[[R], ToldKeys]) -> R:
-        """Call `insert`, and have a replay give the keys that it was told as parameters.
+        """Call `insert`, and have a replay give the keys that it returned as parameters.
 
-        SQLite would not choose a key below the largest again.
+        SQLite would not choose the same keys again once another transaction has used larger ones.
         """
         result = insert()
         if self.lock.hold is not None:
-            keys = told(result)
-            self.block.script.rewrite(keys.sql, functools.partial(self.block.keys.pin, keys))
+            keys, progress = told(result), self.progress
+            progress.history.rewrite(keys.sql, functools.partial(progress.keys.pin, keys))
         return result
 
-    # -- commit ---------------------------------------------------------------------------------
+    # -- 4. commit ------------------------------------------------------------------------------
 
-    @_owners
+    @_without_watchdog
     def commit(self) -> None:
-        """Commit the transaction; after that it is over, committed or not."""
-        self.check()
-        block, attempts, self._is_switching = self.block, 0, True
-        is_due, block.is_ending = self.is_open and block.writes and not block.is_ending, True
+        """Commit the transaction. Afterwards it is over, whether the commit has failed or not."""
+        self._raise_if_aborted()
+        progress, attempts, self._is_switching = self.progress, 0, True
+        is_due = self.is_open and progress.history.writes and not progress.is_ending
+        progress.is_ending = True
         try:
             while is_due:
                 try:
-                    beaten = self._propose(block)
+                    conflict = self._try_commit(progress)
                 except LockedOut:
                     self._reserve_keys()
-                    # The leader grants it once the rows are free.
+                    # The leader grants the write lock once the rows are free.
                     self._wait_for_lock(optional=False)
                     continue
                 attempts += 1
-                block.met_outage = True
-                if beaten is None:
+                progress.met_outage = True
+                if conflict is None:
                     return
-                if attempts == commit.ATTEMPTS_MAX:
-                    raise beaten
+                if attempts == ATTEMPTS_MAX:
+                    raise conflict
         finally:
             self.roll_back()
 
-    def _propose(self, block: Block) -> TransactionConflict | None:
-        """Propose what the transaction has changed; return the conflict if it has to be replayed."""
-        replication = self.replication
-        condition, block.condition = block.condition, None
+    def _try_commit(self, progress: Progress) -> TransactionConflict | None:
+        """Propose what the transaction has changed. Return the conflict if a replay is due."""
+        condition, progress.condition = progress.condition, None
         if condition is None or self.lock.hold is None:
             condition = None
-            if not block.is_intact:
+            if not progress.is_intact:
                 self._prepare()
         journal = self.local.capture.read_journal()
-        if condition is None and pieces.fits(replication, block, journal):
+        if condition is None and self._fits_pieces(journal):
             self._close_local()
-            if self.lock.hold and block.keys.reserve(replication.client, self.lock.token):
-                self.lock.end()
-                return pieces.commit(replication, block, journal)
+            if self.lock.hold and progress.keys.reserve(self.proposer.client, self.lock.token):
+                return self._commit_in_pieces(journal)
             self._prepare()
-        write_set = commit.collect(replication, journal, condition)
+        write_set = self._collect(journal, condition)
         self._close_local()
-        if self.lock.hold is not None and not block.changes_schema:
-            operations = write_set.operations if write_set else ()
-            block.keys.reserve_ignored(replication.client, self.lock.token, operations)
+        if self.lock.hold is not None and not progress.history.changes_schema:
+            changes = write_set.operations if write_set else ()
+            progress.keys.reserve_ignored(self.proposer.client, self.lock.token, changes)
         if write_set is not None:
-            return commit.propose(replication, write_set)
-        # "No such row" and "value taken" are true of the cluster unless a deposed leader has granted the lock.
+            return self._propose(write_set)
+        # No row has changed. Answers such as "no such row" are true of the whole cluster, unless
+        # the leader that granted the lock had been deposed.
         self.lock.end()
-        replication.refresh()
-        is_true = self.local.snapshot().term == block.snapshot.term
-        return None if is_true else TransactionConflict(commit.CAME_FIRST)
+        self.freshness.refresh(get_settings().commit_timeout_s)
+        is_true = self.local.snapshot().term == progress.history.snapshot.term
+        return None if is_true else TransactionConflict(CAME_FIRST)
 
-    @_owners
+    def _collect(self, journal: Journal, condition: ChangeWhere | None = None) -> WriteSet | None:
+        """Return the write-set of the journal or of a large DELETE, or None if no row changed."""
+        changes = tuple(operations(journal)) if condition is None else (condition,)
+        if not changes:
+            return None
+        snapshot = self.progress.history.snapshot
+        return WriteSet(
+            snapshot.schema_version,
+            changes,
+            foreign_keys_off=journal.needs_no_foreign_keys
+            or not self.local.capture.minds_foreign_keys(),
+            # Safety rests on this, not on the lock: the entry is void if any write came in between.
+            reads=Reads(snapshot.index, (ANY_TABLE,), ()),
+        )
+
+    def _propose(self, write_set: WriteSet) -> TransactionConflict | None:
+        """Propose the write-set. That ends the transaction's locks, unless it raises `LockedOut`."""
+        outcome = self.proposer.propose(write_set, self.lock.token, may_send_back=True)
+        self.lock.forget()
+        return self._conflict_of(outcome, write_set)
+
+    def _conflict_of(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
+        """Return the conflict if a replay may help, and raise any other error of the verdict."""
+        try:
+            raise_verdict(outcome, nothing_between=write_set.reads is not None)
+        except TransactionConflict as conflict:
+            return conflict
+        return None
+
+    def _fits_pieces(self, journal: Journal) -> bool:
+        progress = self.progress
+        statements: Any = [progress.single] if progress.single else progress.history.steps
+        return not progress.was_in_pieces and large_inserts.fits(
+            self.local, self.proposer, statements, journal
+        )
+
+    def _commit_in_pieces(self, journal: Journal) -> TransactionConflict | None:
+        """Commit a large insert without the write lock, so that other writes get in between."""
+        progress = self.progress
+        self.lock.end()
+        progress.was_in_pieces = True
+        with large_inserts.staged(self.proposer, journal) as inserts:
+            write_set = WriteSet(progress.history.snapshot.schema_version, inserts)
+            while True:
+                try:
+                    return self._propose(write_set)
+                except LockedOut:
+                    self.lock.take(progress.mode)
+
+    @_without_watchdog
     def roll_back(self) -> None:
-        """End the transaction, and forget what has aborted it."""
-        self._is_switching = self.block.is_ending = True
+        """End the transaction, and forget the error that has aborted it."""
+        self._is_switching = self.progress.is_ending = True
         if not self._is_forgotten:  # A signal handler may have closed the connection.
             self._end_with(None)
         self.is_open, self.aborted = False, None
-        self.block = self._new_block(Mode())
-        self.replication.nested.reset()
+        self.progress = self._new_progress(Mode())
 
-    # -- replay ---------------------------------------------------------------------------------
+    # -- 5. replay ------------------------------------------------------------------------------
 
     def _close_local(self) -> None:
-        """Roll the local transaction back; a replay can bring it to the same point."""
-        block, state = self.block, self.local.state
-        if block.is_intact and state is State.WRITING:
-            block.keys.note_used()
-        elif block.is_intact and state is State.READING and block.script.count:
-            block.snapshot = self.local.snapshot()
-        block.is_intact = False
+        """Roll the local transaction back. A replay can bring it to the same point again."""
+        progress, state = self.progress, self.local.state
+        if progress.is_intact and state is State.WRITING:
+            progress.keys.note_used()
+        elif progress.is_intact and state is State.READING and progress.history.count:
+            progress.history.snapshot = self.local.snapshot()
+        progress.is_intact = False
         self.local.close()
 
     def _replay(self, *, writes: bool) -> None:
-        """Open a local transaction on the latest snapshot, and execute all statements so far in it."""
-        block, local = self.block, self.local
+        """Open a local transaction on the latest snapshot, and execute the history in it."""
+        progress, history, local = self.progress, self.progress.history, self.local
         self._close_local()
-        block.condition = None
+        progress.condition = None
         if not writes:
             local.capture.follow_schema()
             local.open_to_read()
         elif not self._open_to_write():
             raise Interrupted
         snapshot = local.snapshot()
-        taken = block.keys.count_behind_leases() if writes else None
-        if conflict := replay.replay(self, snapshot, keys_taken_in=taken):
-            self.abort(conflict)
-        if block.alone is not None:
+        lost_keys_of = progress.keys.count_behind_leases() if writes else None
+        if lost_keys_of and history.count:
+            conflict: TransactionConflict | None = conflicts.key_taken(lost_keys_of)
+        else:
+            conflict = replay(
+                history,
+                local.capture,
+                snapshot,
+                perform=self._perform,
+                must_yield=self.lock.must_yield,
+            )
+        if conflict is not None:
+            conflicts.add_advice(
+                conflict, progress.mode, snapshot.index, met_outage=progress.met_outage
+            )
+            self._abort(conflict)
+        if progress.single is not None:
             try:
-                block.failure = None
-                self.perform(block.alone)
+                progress.failure = None
+                self._perform(progress.single)
             except sqlite3.Error as error:
-                block.failure = error
-        block.snapshot, block.is_intact = snapshot, True
+                progress.failure = error
+        history.snapshot, progress.is_intact = snapshot, True
 
     def _open_to_write(self) -> bool:
         wait_s = LOCAL_WAIT_S if self.lock.hold else self.lock.timeout_s
         if self.local.open_to_write(wait_s):
             return True
-        self.block.local_wait_s += wait_s
-        if self.block.local_wait_s >= self.lock.timeout_s:
-            self.abort(replay.locked_here(self.block.local_wait_s))
+        self.progress.local_wait_s += wait_s
+        if self.progress.local_wait_s >= self.lock.timeout_s:
+            self._abort(conflicts.locked_here(self.progress.local_wait_s))
         return False
 
-    def start_writing(self) -> None:
-        """In a `TestCase`, where no other transaction writes: take SQLite's own write lock."""
-        if self.local.state is not State.WRITING:
-            self._replay(writes=True)
-
-    @_owners
-    def renew(self, wait: Callable[[], object]) -> None:
-        """Have the transaction go on at the snapshot that `wait` waits for."""
+    def _renew(self, wait: Callable[[], object]) -> None:
+        """Have the transaction go on at the newer snapshot that `wait` waits for."""
         if self.local.state is State.WRITING:
-            self._close_local()  # Or the applier could not go on.
+            self._close_local()  # SQLite's write lock would keep the applier waiting.
         wait()
         self._close_local()
 
-    @_owners
+    @_without_watchdog
     def follow_schema(self) -> None:
-        """Have `Replication.spec` describe the tables as the transaction's next query will find them."""
+        """Have `local.spec()` describe the tables as the transaction's next query will find them."""
         self._ensure_begun()
         self._prepare(needs_lock=self.for_update is Wanted.WAIT)
         while self.local.state is State.READING and not self.local.capture.is_current:
@@ -577,25 +661,23 @@ class Transaction:
 
     # -- the end of a transaction that cannot go on ---------------------------------------------
 
-    def abort(self, error: ReplicationError) -> NoReturn:
-        """End the transaction with this error."""
+    def _abort(self, error: ReplicationError) -> NoReturn:
         self._end_with(error)
         raise error
 
     def _end_with(self, error: ReplicationError | None) -> None:
-        self.aborted, self.block.is_intact = error, False
+        self.aborted, self.progress.is_intact = error, False
         try:
             self.local.close()
         finally:
             self.lock.end()
 
-    def check(self) -> None:
-        """Raise what has aborted the transaction, if anything has."""
+    def _raise_if_aborted(self) -> None:
         if self.aborted is not None:
             raise copy.copy(self.aborted) from self.aborted.__cause__
 
     def forget(self, *, in_child: bool = False) -> None:
-        """The connection is about to be closed, or is the parent's in a forked child."""
+        """Drop the transaction of a connection that is being closed, or that a child has inherited."""
         if in_child:
             self._mutex = threading.RLock()
             self.lock.forget()

@@ -11,13 +11,15 @@ import os
 import threading
 import time
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import OperationalError
 
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.replication import Replication
+    from collections.abc import Callable
+
     from raftdjango.backends.sqlite3.write_lock import Hold
+    from raftdjango.client import NodeClient
 
 logger = logging.getLogger("raftdjango.client")
 
@@ -26,15 +28,25 @@ LOOK_S = 0.025
 IDLE_LOOKS = 200
 """The thread ends after so many looks without a holder."""
 
-_watched: dict[Hold, tuple[str, Replication]] = {}
+
+class Holder(NamedTuple):
+    """What the watchdog needs of the transaction that has the lock."""
+
+    alias: str
+    new_client: Callable[[], NodeClient]
+    ask_to_yield: Callable[[Hold, float | None], None]
+    """Has the transaction yield if it has been idle for so many seconds, or with None at once."""
+
+
+_watched: dict[Hold, Holder] = {}
 _threads: dict[str, threading.Thread] = {}
 """By database.  Neither dictionary has a lock, for which a signal handler or a forked child could wait for ever."""
 
 
-def watch(hold: Hold, replication: Replication) -> None:
+def watch(hold: Hold, holder: Holder) -> None:
     """Watch a transaction that has just got the write lock."""
-    alias = replication.wrapper.alias
-    _watched[hold] = alias, replication
+    alias = holder.alias
+    _watched[hold] = holder
     if alias not in _threads or not _threads[alias].is_alive():
         _start(alias)
 
@@ -50,8 +62,8 @@ def _start(alias: str) -> None:
     thread.start()
 
 
-def _holds(alias: str) -> list[tuple[Hold, Replication]]:
-    return [(hold, each) for hold, (name, each) in _watched.copy().items() if name == alias]
+def _holds(alias: str) -> list[tuple[Hold, Holder]]:
+    return [(hold, holder) for hold, holder in _watched.copy().items() if holder.alias == alias]
 
 
 def _run(alias: str) -> None:
@@ -59,10 +71,10 @@ def _run(alias: str) -> None:
     while idle_looks < IDLE_LOOKS:
         time.sleep(LOOK_S)
         idle_looks += 1
-        for hold, replication in _holds(alias):
+        for hold, holder in _holds(alias):
             idle_looks = 0
             try:
-                _look(hold, replication)
+                _look(hold, holder)
             except Exception as error:
                 unwatch(hold)
                 if not isinstance(error, ReferenceError):  # Else its thread has ended meanwhile.
@@ -72,22 +84,22 @@ def _run(alias: str) -> None:
         _start(alias)
 
 
-def _look(hold: Hold, replication: Replication) -> None:
+def _look(hold: Hold, holder: Holder) -> None:
     held_s = time.monotonic() - hold.since
     if held_s < LOOK_S:
         return
     # The transaction's own client may be busy for seconds with a large proposal.
     try:
-        with closing(replication.new_client()) as client:
+        with closing(holder.new_client()) as client:
             state = client.keep(hold.token)
         hold.is_lost, is_wanted = not state.begun, state.wanted
     except OperationalError:
         is_wanted = True
     hold.watched_s = held_s
     if hold.is_lost or (is_wanted and held_s >= hold.limit_s):
-        replication.transaction.give_way(hold)
+        holder.ask_to_yield(hold, None)
     elif is_wanted:
-        replication.transaction.give_way(hold, idle_s=hold.idle_s)
+        holder.ask_to_yield(hold, hold.idle_s)
 
 
 if hasattr(os, "register_at_fork"):

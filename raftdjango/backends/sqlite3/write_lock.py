@@ -8,8 +8,6 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from django.db import connections
-
 from raftdjango.backends.sqlite3 import watchdog
 from raftdjango.backends.sqlite3.modes import IMMEDIATE, LIMIT_S
 from raftdjango.client import proposal_ids
@@ -20,10 +18,10 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.wire.worker_pb2 import LockRequest, LockState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from raftdjango.backends.sqlite3.modes import Mode
-    from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.client import NodeClient
     from raftdjango.entries import LockedRow
 
 WAIT_S = LIMIT_S + 5
@@ -56,18 +54,26 @@ class Hold:
     watched_s: float = 0.0
     """How long after `since` the watchdog has last looked."""
 
-    def must_yield(self) -> bool:
-        """Whether it is over.  Under gevent the watchdog runs only when the holder sleeps, so that sleeps now and then."""
-        if time.monotonic() - self.since - self.watched_s > 10 * watchdog.LOOK_S:
-            time.sleep(0.001)
-        return self.is_over
-
 
 class WriteLock:
     """The locks of one connection's transaction."""
 
-    def __init__(self, replication: Replication, timeout_s: float) -> None:
-        self._replication = replication
+    ask_to_yield: Callable[[Hold, float | None], None]
+    """The watchdog calls this from its own thread. The transaction sets it."""
+
+    def __init__(
+        self,
+        alias: str,
+        timeout_s: float,
+        *,
+        client: Callable[[], NodeClient],
+        new_client: Callable[[], NodeClient],
+        later_holders: Callable[[], list[Callable[[], None]]],
+    ) -> None:
+        self._alias = alias
+        self._client = client
+        self._new_client = new_client
+        self._later_holders = later_holders
         self.timeout_s = timeout_s
         """`OPTIONS["timeout"]`."""
         self.token = b""
@@ -81,7 +87,7 @@ class WriteLock:
         Raises `ClusterUnavailable`.  But if the lock is `optional`, this returns False within an election timeout
         where no leader or raftnode answers.
         """
-        settings, alias = get_settings(), self._replication.wrapper.alias
+        settings, alias = get_settings(), self._alias
         idle_s = mode.idle_s
         if idle_s is None:
             idle_s = self.timeout_s if mode.name == IMMEDIATE else settings.lock_yield_ms / 1000
@@ -108,7 +114,7 @@ class WriteLock:
             self.hold = Hold(
                 self.token, time.monotonic(), idle_s, mode.limit_s, frozenset(state.locked_tables)
             )
-            watchdog.watch(self.hold, self._replication)
+            watchdog.watch(self.hold, watchdog.Holder(alias, self._new_client, self.ask_to_yield))
             return True
         self.give_back()
         if optional and not state.waiting:
@@ -122,22 +128,23 @@ class WriteLock:
         take.wanted = (Wanted.NOWAIT if later else Wanted.WAIT).value
         deadline = time.monotonic() + max(WAIT_S, self.timeout_s)
         while True:
-            state = self._replication.client.lock(take, timeout_s=timeout_s)
+            state = self._client().lock(take, timeout_s=timeout_s)
             if later and not state.begun:
                 while later:
-                    later.pop().transaction.give_way()
+                    later.pop()()
                 take.wanted = Wanted.WAIT.value
             elif not state.waiting or time.monotonic() >= deadline:
                 return state
 
-    def _later_holders(self) -> list[Replication]:
-        """This thread's connections that have the write lock of a database further down in `DATABASES`."""
-        aliases, alias = list(connections.settings), self._replication.wrapper.alias
-        if alias not in aliases[:-1]:
-            return []
-        later = aliases[aliases.index(alias) + 1 :]
-        found = [getattr(connections[each], "replication", None) for each in later]
-        return [each for each in found if each is not None and each.has_write_lock]
+    def must_yield(self) -> bool:
+        """Return whether the transaction has the write lock and has been asked to give it up."""
+        hold = self.hold
+        if hold is None:
+            return False
+        # Under gevent the watchdog runs only while the holder sleeps.
+        if time.monotonic() - hold.since - hold.watched_s > 10 * watchdog.LOOK_S:
+            time.sleep(0.001)
+        return hold.is_over
 
     def take_rows(
         self, rows: Iterable[LockedRow], wanted: Wanted, *, at_once: bool
@@ -157,7 +164,7 @@ class WriteLock:
             wanted=wanted.value,
             at_once=at_once,
         )
-        state = self._replication.client.lock(take, timeout_s=get_settings().commit_timeout_s)
+        state = self._client().lock(take, timeout_s=get_settings().commit_timeout_s)
         taken = [new[position] for position in state.taken]
         if state.begun or not taken:
             self._rows.update(set(new).difference(taken))
@@ -167,13 +174,13 @@ class WriteLock:
         """Give the write lock back; the transaction keeps its rows."""
         self._drop_hold()
         if self.token:
-            self._replication.client.unlock(self.token, keep_rows=True)
+            self._client().unlock(self.token, keep_rows=True)
 
     def end(self) -> None:
         """Give all locks back."""
         self._drop_hold()
         if self.token:
-            self._replication.client.unlock(self.token)
+            self._client().unlock(self.token)
         self.forget()
 
     def forget(self) -> None:

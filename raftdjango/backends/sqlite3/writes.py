@@ -2,80 +2,24 @@
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.capture import journal, project_triggers
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
-from raftdjango.backends.sqlite3.cursor import storage_parameters
-from raftdjango.backends.sqlite3.history import Statement
-from raftdjango.backends.sqlite3.local_transaction import State
+from raftdjango.backends.sqlite3.cursor import UserStatement, storage_parameters
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import SAVEPOINTS, Kind
+from raftdjango.sql.classify import Kind
 from raftdjango.sql.pinning import unpinnable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
-    from raftdjango.backends.sqlite3.replication import Replication
 
 OWN_SAVEPOINT = "raftdjango_statement"
-LEVEL_S, POLL_S = 3.0, 0.25
-"""A new cluster learns within that time which level all its nodes know."""
 
 
-def check(replication: Replication, statement: Statement) -> None:
-    """Refuse a statement that cannot be replicated, by its kind."""
-    kind, transaction = statement.kind, replication.transaction
-    if kind in {Kind.READ, Kind.WRITE}:
-        return
-    word = statement.sql.split(maxsplit=1)[0].upper()
-    if kind is Kind.REFUSED:
-        path = replication.wrapper.settings_dict["NAME"]
-        way = f" Run `sqlite3 {path} VACUUM` on each machine." if word == "VACUUM" else ""
-        raise NotReplicable(
-            f"Not replicable: {word} would work on this machine's database file alone.{way}"
-        )
-    if kind is Kind.TRANSACTION:
-        raise NotReplicable(
-            f"Not replicable: {word} in SQL would go around replication. "
-            "Use django.db.transaction (atomic(), commit(), rollback())."
-        )
-    if kind in SAVEPOINTS and replication.wrapper.autocommit:
-        raise NotReplicable(
-            "Not replicable: a savepoint outside a transaction would be a transaction of its "
-            "own. Use django.db.transaction.atomic()."
-        )
-    if (
-        kind is Kind.PRAGMA
-        and transaction.is_open
-        and "case_sensitive_like" in statement.sql.lower()
-    ):
-        raise NotReplicable(
-            "Not replicable: PRAGMA case_sensitive_like inside a transaction would have other rows found by the "
-            "statements before it, should they be run again. Set it outside."
-        )
-    if kind is Kind.SCHEMA and project_triggers.makes(statement.sql):
-        if transaction.local.state is not State.WRITING:
-            await_level(replication, project_triggers.LEVEL)
-        if replication.client.level() < project_triggers.LEVEL:
-            raise NotReplicable(
-                "Not replicable yet: triggers and full-text tables need all nodes to know them, and one is "
-                "of an earlier release or has not been up since the cluster was formed. Upgrade or start "
-                "it, then run this again."
-            )
-
-
-def await_level(replication: Replication, level: int) -> None:
-    """Wait a moment for a cluster that has just formed to reach this level."""
-    deadline = time.monotonic() + LEVEL_S
-    while replication.client.level() < level and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-        replication.refresh()
-
-
-def capture(local: LocalTransaction, statement: Statement) -> None:
+def execute_write(local: LocalTransaction, statement: UserStatement) -> None:
     """Execute a write in the local transaction, and leave what it does in the journal."""
     if not statement.is_of_rows:
         _as_statement(local, statement)
@@ -88,7 +32,7 @@ def capture(local: LocalTransaction, statement: Statement) -> None:
         local.capture.forget_statements()  # The same text may come again.
 
 
-def _as_statement(local: LocalTransaction, given: Statement) -> None:
+def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
     """Execute what travels as a statement, with the time and the random numbers that its entry will carry."""
     capture, sql = local.capture, given.sql
     if project_triggers.makes(sql) == "TRIGGER":
@@ -107,7 +51,7 @@ def _as_statement(local: LocalTransaction, given: Statement) -> None:
             done.append(params)
 
     params = each_execution() if given.many else given.params
-    statement = Statement(
+    statement = UserStatement(
         given.cursor, sql, params, many=given.many, as_statement=given.as_statement
     )
     try:
@@ -121,7 +65,7 @@ def _as_statement(local: LocalTransaction, given: Statement) -> None:
             journal.note_statement(capture, driver_sql, storage_parameters(params), pins)
 
 
-def _run_whole(local: LocalTransaction, statement: Statement) -> None:
+def _run_whole(local: LocalTransaction, statement: UserStatement) -> None:
     """Run it, and undo it if it made a table whose rows could never be replicated.
 
     Not so inside `as_statements()`: on its way to another primary key the schema editor copies

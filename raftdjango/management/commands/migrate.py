@@ -22,7 +22,7 @@ from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, Transac
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.migration_lock import HeldLock
+    from raftdjango.backends.sqlite3.migration_lock import MigrationLease
     from raftdjango.backends.sqlite3.replication import Replication
 
 
@@ -42,7 +42,7 @@ AGAIN = "\n  Another transaction came first; nothing was written, trying again. 
 class Command(migrate.Command):
     """As Django's."""
 
-    lock: HeldLock | None = None
+    lock: MigrationLease | None = None
     _commits: int
     """Of this connection, before the migration that is under way."""
 
@@ -84,7 +84,7 @@ class Command(migrate.Command):
                 with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
                     return super().handle(*args, **options)
             except TransactionConflict as error:
-                if attempt == ATTEMPTS or replication.commits != self._commits:
+                if attempt == ATTEMPTS or replication.proposer.commits != self._commits:
                     raise
                 self.stderr.write(AGAIN.format(error=error))
         raise AssertionError("unreachable")  # pragma: no cover
@@ -96,7 +96,7 @@ class Command(migrate.Command):
         """Django's reports; each migration renews the migration lock."""
         if self.lock is not None and action in {"apply_start", "unapply_start"}:
             self.lock.renew()
-            self._commits = self.lock.replication.commits
+            self._commits = self.lock.replication.proposer.commits
         super().migration_progress_callback(action, *args, **kwargs)
 
 

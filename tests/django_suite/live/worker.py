@@ -14,7 +14,8 @@ from django.db import IntegrityError, connections, transaction
 from django.test import TestCase, TransactionTestCase
 from django.test.testcases import _AssertNumQueriesContext
 
-from raftdjango.client import Outcome, use_client
+from raftdjango.backends.sqlite3.replication import Parts, substitutes
+from raftdjango.client import Outcome
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import (
     BlindDelete,
@@ -75,7 +76,7 @@ def _queries(context: _AssertNumQueriesContext) -> int:
 def become_worker() -> None:
     """Use the files of a node as its web worker; compare the databases of all nodes after each test."""
     for alias in connections:
-        use_client(alias, lambda alias=alias: CountingClient(alias))
+        substitutes[alias] = Parts(client=lambda django: CountingClient(django.alias))
         connections[alias].creation = LiveCreation(connections[alias])
         _replicas[alias] = Replicas(NODE["replicas"][alias])
     TransactionTestCase._fixture_teardown = _compare_and_flush  # type: ignore[method-assign]

@@ -1,0 +1,58 @@
+"""Refuses statements that cannot be replicated, by their kind, before SQLite sees them.
+
+`capture/guard.py` refuses what only shows when SQLite compiles a statement.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.backends.sqlite3.capture import project_triggers
+from raftdjango.exceptions import NotReplicable
+from raftdjango.sql.classify import SAVEPOINTS, Kind
+
+if TYPE_CHECKING:
+    from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.backends.sqlite3.django_state import DjangoState
+    from raftdjango.backends.sqlite3.proposer import Proposer
+
+
+def refuse_unreplicable(
+    statement: UserStatement, django: DjangoState, *, in_transaction: bool
+) -> None:
+    """Refuse a statement that cannot be replicated, by its kind."""
+    kind = statement.kind
+    word = statement.sql.split(maxsplit=1)[0].upper()
+    if kind is Kind.REFUSED:
+        way = f" Run `sqlite3 {django.path} VACUUM` on each machine." if word == "VACUUM" else ""
+        raise NotReplicable(
+            f"Not replicable: {word} would work on this machine's database file alone.{way}"
+        )
+    if kind is Kind.TRANSACTION:
+        raise NotReplicable(
+            f"Not replicable: {word} in SQL would go around replication. "
+            "Use django.db.transaction (atomic(), commit(), rollback())."
+        )
+    if kind in SAVEPOINTS and django.wrapper.autocommit:
+        raise NotReplicable(
+            "Not replicable: a savepoint outside a transaction would be a transaction of its "
+            "own. Use django.db.transaction.atomic()."
+        )
+    if kind is Kind.PRAGMA and in_transaction and "case_sensitive_like" in statement.sql.lower():
+        raise NotReplicable(
+            "Not replicable: PRAGMA case_sensitive_like inside a transaction would have other rows found by the "
+            "statements before it, should they be run again. Set it outside."
+        )
+
+
+def refuse_early_trigger(statement: UserStatement, proposer: Proposer, *, may_wait: bool) -> None:
+    """Refuse to create a trigger or a full-text table before every node supports these."""
+    if statement.kind is Kind.SCHEMA and project_triggers.makes(statement.sql):
+        if may_wait:
+            proposer.await_level(project_triggers.LEVEL)
+        if proposer.client.level() < project_triggers.LEVEL:
+            raise NotReplicable(
+                "Not replicable yet: triggers and full-text tables need all nodes to know them, and one is "
+                "of an earlier release or has not been up since the cluster was formed. Upgrade or start "
+                "it, then run this again."
+            )

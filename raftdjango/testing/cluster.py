@@ -1,0 +1,244 @@
+"""A cluster of one inside the test's own process: no node, no sockets, the real applier.
+
+Every proposal is encoded, decoded and applied by `raftdjango.applier` through a second connection to
+the same file, one at a time; inside Django's `TestCase`, on the test's own connection.  So tests
+exercise the whole way of a write except for the network.
+
+In verify mode each write-set carries a digest of the tables it touches, and the applier compares:
+whatever capture had missed fails the test that wrote it.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from raftdjango.applier import Applier, LogEntry, commands, open_database
+from raftdjango.applier.winners import Winners
+from raftdjango.backends.sqlite3.capture.journal import new_pins
+from raftdjango.backends.sqlite3.replication import Parts, replication_of
+from raftdjango.client import LockedOut, Outcome, proposal_ids
+from raftdjango.client.local_database import local_outcome
+from raftdjango.entries import (
+    LEVEL,
+    Command,
+    RaiseLevel,
+    Statement,
+    VerdictKind,
+    WriteSet,
+    encode_command,
+)
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.system_tables.schema import stored_outcome
+from raftdjango.testing import injection
+from raftdjango.testing.leader import InProcessLeader
+from raftdjango.testing.testcase import FreshnessUnderTest, TransactionUnderTest, in_test_case
+
+if TYPE_CHECKING:
+    from raftdjango.backends.sqlite3.django_state import DjangoState
+    from raftdjango.client.uncertain import Uncertain
+    from raftdjango.wire.worker_pb2 import LockRequest, LockState
+
+TRANSACTION_BYTES_MAX = 64 * 1024 * 1024
+APPLIED_INDEX_SQL = "SELECT applied_index FROM main.raftdjango_state"
+
+
+class InProcessCluster:
+    """The log and the applier of one database file in this process."""
+
+    _all: ClassVar[dict[tuple[int, str], InProcessCluster]] = {}
+    _allowed: ClassVar[set[str]] = set()
+    _lock: ClassVar[threading.Lock] = threading.Lock()
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.winners = Winners()
+        self.leader = InProcessLeader(self._apply)
+        self.connection = open_database(path)
+        self.applier = Applier(self.connection, patience_s=30.0)
+        self.applier.prepare()
+        if self.applier.state.level < LEVEL:
+            commands.raise_level(self.connection.cursor(), RaiseLevel(LEVEL))
+            self.applier.prepare()
+        self._started = time.monotonic()
+        self._time_ms = self.applier.state.time_ms
+
+    @classmethod
+    def allow(cls, path: str) -> None:
+        """Make a file a test database: no other may be written without its cluster."""
+        with cls._lock:
+            cls._allowed.add(_absolute(path))
+        cls.of(path)
+
+    @classmethod
+    def of(cls, path: str) -> InProcessCluster:
+        """The cluster of a test database; a forked child has its own."""
+        path = _absolute(path)
+        key = os.getpid(), path
+        with cls._lock:
+            if path not in cls._allowed:
+                raise ClusterUnavailable(
+                    f"{path} is not a test database of this process; "
+                    "what is written to it must go through its node."
+                )
+            if key not in cls._all:
+                cls._all[key] = cls(path)
+            return cls._all[key]
+
+    @classmethod
+    def close(cls, path: str, *, forget: bool = False) -> bool:
+        """Close the file, if it is open here; whether it was a test database."""
+        path = _absolute(path)
+        with cls._lock:
+            cluster = cls._all.pop((os.getpid(), path), None)
+            known = path in cls._allowed
+            if forget:
+                cls._allowed.discard(path)
+        if cluster is not None:
+            cluster.connection.close()
+        return known
+
+    def time_ms(self) -> int:
+        """Cluster time: never goes back, and follows no machine's clock."""
+        return self._time_ms + int((time.monotonic() - self._started) * 1000) + 1
+
+    def _apply(self, command: bytes) -> Outcome:
+        """Apply a command as the next entry."""
+        index = self.applier.state.applied_index + 1
+        (applied,) = self.applier.apply_batch([LogEntry(index, 1, self.time_ms(), command)])
+        assert applied.verdict is not None
+        self.winners.note(index, command, applied.verdict)
+        won = self.winners.find(index, applied.verdict)
+        return Outcome(applied.verdict, index, winner_index=won or index)
+
+    def follow(self) -> None:
+        """Go on after others have written to the file: to all it is as if its schema had changed."""
+        nothing = WriteSet(
+            self.applier.state.schema_version, (Statement("SELECT 1", (), new_pins()),)
+        )
+        proposal_id = proposal_ids.next()
+        self.leader.propose(proposal_id, encode_command(Command(proposal_id, 0, nothing)))
+
+
+def _absolute(path: str) -> str:
+    return os.path.abspath(path)  # noqa: PTH100 - several times as fast as a Path, at each write
+
+
+class InProcessClient:
+    """`NodeClient` of tests; made by `raftdjango.client.connect()` once `switch_to_tests` was called."""
+
+    transaction_bytes_max = TRANSACTION_BYTES_MAX
+
+    def __init__(self, django: DjangoState) -> None:
+        self._django = django
+        self._tokens: set[tuple[InProcessLeader, bytes]] = set()
+        """The transactions that may have locks, which `close` ends."""
+
+    @property
+    def cluster(self) -> InProcessCluster:
+        """The cluster of the connection's present database file."""
+        return InProcessCluster.of(self._django.path)
+
+    # -- NodeClient -----------------------------------------------------------------------------
+
+    def cluster_time_ms(self) -> int:
+        """Present cluster time."""
+        return self.cluster.time_ms()
+
+    def level(self) -> int:
+        """No node here is of another release."""
+        return LEVEL
+
+    def propose(
+        self,
+        proposal_id: bytes,
+        command: bytes,
+        *,
+        timeout_s: float,
+        may_send_back: bool = False,
+    ) -> Outcome:
+        """Apply as soon as no other thread's lock is in the way."""
+        cluster = self.cluster
+        if in_test_case(self._django.wrapper):
+            transaction = replication_of(self._django.wrapper).transaction
+            assert isinstance(transaction, TransactionUnderTest)
+            return transaction.apply_here(command, cluster.time_ms())
+        try:
+            outcome = injection.apply_or_fail(
+                self._django.alias,
+                command,
+                applied_index=lambda: cluster.applier.state.applied_index,
+                apply=lambda: cluster.leader.propose(
+                    proposal_id, command, may_send_back=may_send_back
+                ),
+                unlock=lambda: self.unlock(proposal_id),
+            )
+        except LockedOut:
+            raise
+        except BaseException:
+            self.unlock(proposal_id)
+            raise
+        self.unlock(proposal_id)
+        return outcome
+
+    def refresh(self, *, timeout_s: float) -> int:
+        """The applied index: there is no leader to ask."""
+        if in_test_case(self._django.wrapper):
+            connection = self._django.wrapper.connection
+            return int(connection.execute(APPLIED_INDEX_SQL).fetchone()[0])
+        return self.cluster.applier.state.applied_index
+
+    def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
+        """See `raftdjango.client.NodeClient.lock`; among the threads of this process."""
+        cluster = self.cluster
+        self._tokens.add((cluster.leader, take.proposal_id))
+        state = cluster.leader.lock(take, timeout_s)
+        state.index = cluster.applier.state.applied_index if state.index else 0
+        return state
+
+    def keep(self, token: bytes) -> LockState:
+        """See `raftdjango.client.NodeClient.keep`."""
+        return self.cluster.leader.keep(token)
+
+    def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
+        """See `raftdjango.client.NodeClient.unlock`."""
+        leader = self.cluster.leader
+        leader.unlock(token, keep_rows=keep_rows)
+        if not keep_rows:
+            self._tokens.discard((leader, token))
+
+    def resolve(self, uncertain: Uncertain, *, timeout_s: float) -> bool | None:
+        """At once: what was not applied when it was proposed never will be."""
+        if in_test_case(self._django.wrapper):
+            found = stored_outcome(self._django.wrapper.connection, uncertain.proposal_id)
+            return found is not None and found[0].kind is VerdictKind.APPLIED
+        verdict, _ = local_outcome(Path(self.cluster.path), uncertain.proposal_id)
+        return verdict is not None and verdict.kind is VerdictKind.APPLIED
+
+    def status(self, *, timeout_s: float) -> dict[str, Any]:
+        """As a cluster of one."""
+        index = self.refresh(timeout_s=timeout_s)
+        member = {"id": "test", "address": "", "role": "leader", "match_index": index, "lag": 0}
+        return {
+            "node": "test",
+            "cluster_id": None,
+            "role": "leader",
+            "term": 1,
+            "leader": "test",
+            "commit_index": index,
+            "applied_index": index,
+            "members": [{**member, "last_contact_ms": 0}],
+        }
+
+    def close(self) -> None:
+        """End the locks that were taken through this client."""
+        while self._tokens:
+            leader, token = self._tokens.pop()
+            leader.unlock(token, keep_rows=False)
+
+
+PARTS = Parts(InProcessClient, TransactionUnderTest, FreshnessUnderTest)
+"""What a connection to a test database has in place of the usual parts."""

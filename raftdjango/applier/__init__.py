@@ -1,14 +1,19 @@
-"""Entry and connection in, verdict out; nothing else.
+"""Applies committed log entries to a node's database, and gives each entry its verdict.
 
-Imports the write-set and Django's SQL functions, and knows neither models nor settings.
+A verdict and the resulting database depend only on the entry and on the database before it. The
+applier knows neither models nor settings. Read from the outside in:
+
+* `engine.py` opens and commits SQLite transactions around batches of entries.
+* `state_machine.py` decides one entry inside such a transaction.
+* `operations.py` executes the row changes and statements of one write-set.
 """
 
 from __future__ import annotations
 
 from raftdjango.applier.database import copy_database, open_database, remove_database
 from raftdjango.applier.engine import Applier
-from raftdjango.applier.entries import Applied, LogEntry
-from raftdjango.applier.faults import Locked, OutOfOrder, VerificationFailed
+from raftdjango.applier.errors import Locked, OutOfOrder, VerificationFailed
+from raftdjango.applier.log_entries import Applied, LogEntry
 from raftdjango.entries.errors import EnvironmentFault
 
 __all__ = [

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import staging
-from raftdjango.applier.faults import Rejected
-from raftdjango.applier.keys import lease
+from raftdjango.applier import key_leases, migration_lock, staging
+from raftdjango.applier.errors import Rejected
 from raftdjango.entries import (
     MEMBERS_LEVEL,
     Barrier,
@@ -25,35 +24,31 @@ from raftdjango.entries import (
     VerdictKind,
     member_name,
 )
+from raftdjango.sql.schema import read_table
 from raftdjango.system_tables.schema import LEVEL_ROW, LOCK, MEMBER, STATE
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.applier.schema import Schema
+    from raftdjango.applier.schema_cache import SchemaCache
     from raftdjango.entries import Body
 
-MIGRATION_LOCK = "migration"
-FENCE = "fence"
-"""Message of the conflict: part of stored verdicts, a word for programs."""
-_FENCED_OFF = Verdict(VerdictKind.CONFLICT, message=FENCE)
 
-
-def run(cursor: sqlite3.Cursor, schema: Schema, body: Body, time_ms: int) -> Verdict:
+def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: int) -> Verdict:
     """Execute a command that is no write-set."""
     match body:
         case KeyLease():
-            return lease(cursor, schema, body)
+            return key_leases.lease(cursor, schema, body)
         case MigrationLock():
-            return _lock(cursor, body, time_ms)
+            return migration_lock.execute(cursor, body, time_ms)
         case Stage():
             staging.stage(cursor, body, time_ms)
         case Unstage():
             staging.unstage(cursor, body)
         case FormCluster():
-            _form(cursor, body)
+            _form_cluster(cursor, body)
         case BindIncarnation():
-            _bind(cursor, body)
+            _bind_incarnation(cursor, body)
         case RaiseLevel():
             raise_level(cursor, body)
         case ChangeMember():
@@ -63,7 +58,7 @@ def run(cursor: sqlite3.Cursor, schema: Schema, body: Body, time_ms: int) -> Ver
     return Verdict(VerdictKind.APPLIED)
 
 
-def _form(cursor: sqlite3.Cursor, command: FormCluster) -> None:
+def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:
     """The first one names the cluster; a later one, of a leader that did not know, does nothing."""
     changed = cursor.execute(
         f"UPDATE main.{STATE} SET cluster_id = ?, group_name = ? WHERE cluster_id IS NULL",
@@ -82,10 +77,8 @@ def raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
         " DO UPDATE SET until_ms = max(until_ms, excluded.until_ms)",
         (LEVEL_ROW, command.level),
     )
-    has_roles = cursor.execute(
-        f"SELECT 1 FROM pragma_table_info('{MEMBER}') WHERE name = 'role'"
-    ).fetchone()
-    if command.level >= MEMBERS_LEVEL and not has_roles:
+    members = read_table(cursor.connection, MEMBER)
+    if command.level >= MEMBERS_LEVEL and members and "role" not in members.column_names:
         voter = int(MemberRole.VOTER)
         cursor.execute(
             f"ALTER TABLE main.{MEMBER} ADD COLUMN role INTEGER NOT NULL DEFAULT {voter}"
@@ -122,7 +115,7 @@ def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> None:
         )
 
 
-def _bind(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
+def _bind_incarnation(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
     cursor.execute(
         f"INSERT INTO main.{MEMBER} (node_id, url, incarnation) VALUES (?, '', ?) ON CONFLICT (node_id)"
         " DO UPDATE SET incarnation = excluded.incarnation WHERE incarnation IS NULL",
@@ -135,43 +128,3 @@ def _bind(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
         raise Rejected(
             Verdict(VerdictKind.CONFLICT, table=MEMBER, key=(command.node_id,), message="bound")
         )
-
-
-def _lock(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> Verdict:
-    """Granted if no other holds it; a holder that died loses it when its time is over."""
-    if command.release:
-        released = cursor.execute(
-            f"DELETE FROM main.{LOCK} WHERE name = ? AND holder = ?",
-            (MIGRATION_LOCK, command.holder),
-        ).rowcount
-        return Verdict(VerdictKind.APPLIED, granted=bool(released))
-    if command.renew:
-        renewed = cursor.execute(
-            f"UPDATE main.{LOCK} SET until_ms = ? WHERE name = ? AND holder = ?",
-            (command.until_ms, MIGRATION_LOCK, command.holder),
-        ).rowcount
-        return Verdict(VerdictKind.APPLIED, granted=bool(renewed))
-    granted = cursor.execute(
-        f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, ?, ?) ON CONFLICT (name)"
-        " DO UPDATE SET holder = excluded.holder, until_ms = excluded.until_ms"
-        " WHERE holder = excluded.holder OR until_ms < ?",
-        (MIGRATION_LOCK, command.holder, command.until_ms, time_ms),
-    ).rowcount
-    return Verdict(VerdictKind.APPLIED, granted=bool(granted))
-
-
-def check_fence(cursor: sqlite3.Cursor, fence: bytes) -> None:
-    """Refuse what a `migrate` does that has lost the lock: another may have done it meanwhile.
-
-    Whether the lock's time is over is no matter: as long as no other took it, no other migrated.
-    """
-    if lock_holder(cursor)[0] != fence:
-        raise Rejected(_FENCED_OFF)
-
-
-def lock_holder(cursor: sqlite3.Cursor) -> tuple[bytes | None, int]:
-    """The holder of the migration lock, and until when in cluster time; (None, 0): none ever."""
-    rows = cursor.execute(
-        f"SELECT holder, until_ms FROM main.{LOCK} WHERE name = ?", (MIGRATION_LOCK,)
-    ).fetchall()
-    return rows[0] if rows else (None, 0)

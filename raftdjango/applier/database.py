@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import threading
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import TYPE_CHECKING
-from urllib.parse import quote
 
 from django.db.backends.sqlite3._functions import (  # type: ignore[import-untyped]
     register as register_django_functions,
@@ -68,27 +66,6 @@ def remove_database(path: Path) -> None:
     """Remove a database file that no process uses, and what SQLite keeps beside it."""
     for end in ("", "-journal", "-wal", "-shm"):
         path.with_name(path.name + end).unlink(missing_ok=True)
-
-
-def start_checkpoint(
-    connection: sqlite3.Connection, remove: Path | None = None
-) -> threading.Thread:
-    """Have a thread bring SQLite's write-ahead log into the database, and remove a file that was copied."""
-    ((_, _, path),) = (
-        row for row in connection.execute("PRAGMA database_list") if row[1] == "main"
-    )
-    uri = f"file:{quote(path)}?mode=rw"
-
-    def run() -> None:
-        if remove is not None:
-            remove_database(remove)
-        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as other:
-            # Passive: a log that another connection began anew would look like a foreign write.
-            other.execute("PRAGMA wal_checkpoint(PASSIVE)")
-
-    thread = threading.Thread(target=run, name="raft-checkpoint", daemon=True)
-    thread.start()
-    return thread
 
 
 def copy_database(

@@ -1,510 +1,294 @@
-"""Entry and database in, verdict out: the one place where replicated rows are written.
+"""Applies batches of log entries in SQLite transactions. Nothing else commits replicated rows.
 
-Applying is a pure function of the database and the entry; where a batch begins and ends must not
-show.  So several entries share a COMMIT, each in its own savepoint, because nothing of a verdict is
-left to COMMIT: foreign keys are checked by look-ups at the entry's end.  An entry with statements
-has its own transaction, since SQLite's foreign keys are switched for it.
+Nodes cut the log into batches at different places, so no verdict may depend on where a transaction
+begins or ends. `commit_groups.py` says which entries can therefore share a COMMIT.
+
+There are two entry points. The applier's thread calls `apply_batch()`, and the event loop calls
+`apply_at_once()`. They differ only in what they check beforehand. Once a transaction has begun, both
+run `_commit()` with the same settings of the connection. Keep it so: any difference there lets two
+nodes reach different verdicts.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import replace
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import commands, reads, staging
-from raftdjango.applier.database import start_checkpoint
-from raftdjango.applier.database_file import DatabaseFile
-from raftdjango.applier.entries import Applied
-from raftdjango.applier.faults import (
-    SQL_ERRORS,
+from raftdjango.applier import restoring
+from raftdjango.applier.checkpoints import Checkpoints
+from raftdjango.applier.commit_groups import CommitGroup, commit_groups
+from raftdjango.applier.errors import (
     OutOfOrder,
-    Rejected,
-    VerificationFailed,
+    TransactionLost,
     environment_fault,
-    is_same_everywhere,
-    is_wrong_index,
+    is_corrupt_full_text_index,
 )
-from raftdjango.applier.groups import LIGHT_VALUE_BYTES_MAX, groups, has_staged_rows, light_group
-from raftdjango.applier.keys import after_statements, keys_followed
-from raftdjango.applier.lock import Lock
-from raftdjango.applier.operations import SCHEMA, Operations
-from raftdjango.applier.outcomes import PRUNE_EVERY, Outcomes
-from raftdjango.applier.references import deferred_actions
-from raftdjango.applier.restoring import FileMissing, completed, copy_into, settle_keys
-from raftdjango.applier.schema import Schema
-from raftdjango.applier.statements import run_statement
-from raftdjango.applier.time_zones import TimeZones
+from raftdjango.applier.file_check import DatabaseFileCheck
+from raftdjango.applier.small_batches import has_long_row, small_batch
+from raftdjango.applier.sqlite_lock import SqliteWriteLock
+from raftdjango.applier.state_machine import StateMachine
+from raftdjango.applier.statements import execute_restricted
+from raftdjango.applier.time_zones import TimeZoneErrors
 from raftdjango.entries import (
     BindIncarnation,
     ChangeMember,
     Compare,
     FormCluster,
     HandOver,
-    RaiseLevel,
     Restore,
-    Statement,
     Verdict,
     VerdictKind,
-    WriteSet,
-    decode_command,
 )
 from raftdjango.entries.errors import EnvironmentFault
-from raftdjango.sql.digests import expected_digest
 from raftdjango.sql.pinning import Pinning
 from raftdjango.sql.virtual_tables import rebuild_indexes
-from raftdjango.system_tables import schema as tables
-from raftdjango.system_tables.changes import Changes
-from raftdjango.system_tables.schema import AppliedState
+from raftdjango.system_tables.schema import AppliedState, create_tables, has_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
-    from threading import Thread
 
-    from raftdjango.applier.entries import LogEntry
-    from raftdjango.applier.groups import Group
-    from raftdjango.entries import Body, Command
+    from raftdjango.applier.log_entries import Applied, LogEntry
+    from raftdjango.entries import Body, Command, WriteSet
 
-PATIENCE_S = 5.0
-WAL_PAGES = 1000
-"""From so many pages in SQLite's write-ahead log on, a COMMIT makes a checkpoint; its own default."""
-
-_ENTRY = "raftdjango_entry"
-_NESTED = "raftdjango_nested"
-
-_EXPIRED = Verdict(VerdictKind.EXPIRED)
-_SCHEMA_CONFLICT = Verdict(VerdictKind.CONFLICT, message=SCHEMA)
+LOCK_TIMEOUT_S = 5.0
 
 
 class Applier:
-    """Applies entries to one database, on one connection, in one thread at a time."""
+    """Applies entries to one database. Only one thread at a time may use it."""
+
+    def __new__(cls, connection, *, nested=False, pinning=None, **options):  # type: ignore[no-untyped-def]
+        if nested:
+            from raftdjango.testing.applier import NestedApplier
+
+            return NestedApplier(connection, pinning or Pinning(connection))
+        return super().__new__(cls)
 
     def __init__(
         self,
         connection: sqlite3.Connection,
         *,
-        nested: bool = False,
         waiting: Callable[[int], AbstractContextManager[object]] = nullcontext,
-        patience_s: float = PATIENCE_S,
-        pinning: Pinning | None = None,
+        patience_s: float = LOCK_TIMEOUT_S,
+        after_write_set: Callable[[WriteSet], None] | None = None,
     ) -> None:
-        """`waiting(since_ns)` surrounds the wait for a write lock that another process holds.
+        """Take over a connection from `open_database()`.
 
-        `nested`: the connection is a test's own, in a transaction of its own (`apply_nested`);
-        `pinning` then is the one that the connection already has, if any.
+        `SqliteWriteLock` explains `waiting` and the timeout, and `StateMachine` explains
+        `after_write_set`.
         """
+        if after_write_set is None:  # transitional
+            from raftdjango.testing.applier import verify_digest
+
+            after_write_set = partial(verify_digest, connection)
         self._connection = connection
-        self._nested = nested
-        self._pinning = pinning or Pinning(connection, outside="real" if nested else "refused")
-        self._time_zones = None if nested else TimeZones(connection)
-        self._schema = Schema(connection)
-        self._operations = Operations(connection, self._schema, self._run_statement)
         self._cursor = connection.cursor()
-        self._cursor.row_factory = None
-        self._file = DatabaseFile(connection)
+        pinning = Pinning(connection, outside="refused")
+        self._time_zone_errors = TimeZoneErrors(connection)
+        self._machine = StateMachine(
+            connection,
+            execute_statement=partial(execute_restricted, connection, pinning),
+            after_write_set=after_write_set,
+            after_command=self._note_command,
+        )
+        self._file_check = DatabaseFileCheck(connection)
+        self._lock = SqliteWriteLock(self._cursor, waiting=waiting, timeout_s=patience_s)
+        self._checkpoints = Checkpoints(connection)
         self._state = AppliedState()
-        self._next_state = self._state
-        self._foreign_keys: bool | None = None
-        self._outcomes = Outcomes(self._cursor)
-        self._changes = Changes(self._cursor)
+        self._foreign_keys_on: bool | None = None
         self.members_changed = False
-        """Whether an entry has changed the table of members.  The caller clears it."""
+        """Whether an entry has changed the table of members. The caller resets the flag."""
         self.hand_over_to = ""
-        """The member that the last entry about it wants to lead.  The caller clears it."""
+        """The member that the latest `HandOver` entry wants as leader. The caller resets it."""
         self.find_file: Callable[[bytes], Path | None] = lambda digest: None
-        """Where a file is that an entry wants to be the database; None: it never came."""
+        """Returns the uploaded file that a `Restore` entry names, or None if this node lacks it."""
         self.on_foreign_write: Callable[[], None] = lambda: None
-        """Another program has committed something to the database."""
+        """Called when the applier notices that another program has committed to the database."""
         self.on_compare: Callable[[int], None] = lambda index: None
-        """The database shows just this entry, until this returns, and is to be compared."""
-        self._waiting, self._patience_s = waiting, patience_s
-        self._lock = Lock(self._cursor, waiting=waiting, patience_s=patience_s)
-        self._alone = False
-        self._may_checkpoint = True
-        self._checkpoint: Thread | None = None
-        """That of a large entry, beside the next ones."""
+        """Called with the index of a `Compare` entry, before any later entry is applied."""
 
     @property
     def state(self) -> AppliedState:
-        """How far the database has come, as of the last COMMIT of this applier."""
+        """The state of the database as of this applier's last COMMIT."""
         return self._state
 
     def prepare(self) -> None:
-        """Make the product's tables where they are missing, and read how far the database is."""
-        if not tables.has_tables(self._connection):
-            if self._nested:
-                tables.create_tables(self._connection)
-            else:
-                self._switch_foreign_keys(on=False)
-                self._lock.begin()
-                tables.create_tables(self._connection)
-                self._cursor.execute("COMMIT")
-        self._read_state()
-
-    def _read_state(self) -> None:
-        state = tables.read_state(self._connection)
-        if state is None:
-            raise EnvironmentFault("The database is not prepared: it has no raftdjango_* tables.")
-        self._state = state
-        self._schema.follow(state.level)
-
-    # Batches -------------------------------------------------------------------------------------
+        """Create the system tables if they are missing, and read the applied state from them."""
+        if not has_tables(self._connection):
+            self._switch_foreign_keys(on=False)
+            self._lock.begin()
+            create_tables(self._connection)
+            self._cursor.execute("COMMIT")
+        self._state = self._machine.load_state()
 
     def apply_batch(self, entries: Sequence[LogEntry]) -> list[Applied]:
-        """Apply entries that follow the applied index, and commit them.
+        """Apply and commit the entries that follow the applied index.
 
-        Raises `EnvironmentFault` when this node cannot go on; what was committed before it is in
-        the fault's `applied`, and the rest has left no trace.
+        Raise `EnvironmentFault` if this node cannot go on. The fault's `applied` lists the entries
+        that were committed before it. The other entries have left no trace.
         """
-        done: list[Applied] = []
+        applied: list[Applied] = []
         try:
-            self._let_checkpoint(allowed=True)
-            for group, foreign_keys in groups(entries):
-                entry, command = group[0]
+            self._checkpoints.allow_at_commit(allowed=True)
+            for group in commit_groups(entries):
+                entry, command = group.entries[0]
                 if command is not None and isinstance(command.body, Restore):
-                    done += self._restore(entry, command, command.body)
+                    applied += self._restore(group, command, command.body.digest)
                 else:
-                    with self._checkpoint_apart() if has_staged_rows(group) else nullcontext():
-                        done += self._apply_group(group, foreign_keys=foreign_keys)
+                    is_large = group.inserts_staged_rows()
+                    with self._checkpoints.in_background() if is_large else nullcontext():
+                        applied += self._apply_group(group)
                 if command is not None and isinstance(command.body, Compare):
                     self.on_compare(entry.index)
         except EnvironmentFault as fault:
-            fault.applied = done
+            fault.applied = applied
             raise
         except (sqlite3.Error, MemoryError) as error:
-            failed = environment_fault(error, f"after entry {self._state.applied_index}")
-            failed.applied = done
-            raise failed from error
-        return done
+            failure = environment_fault(error, self._state.applied_index)
+            failure.applied = applied
+            raise failure from error
+        return applied
 
     def apply_at_once(self, entries: Sequence[LogEntry]) -> list[Applied] | None:
-        """Apply entries as `apply_batch` does, if that waits for nothing and is little work.
+        """Apply entries like `apply_batch()`, but only if that is little work and needs no waiting.
 
-        None: it would, or is not; nothing was done, and `apply_batch` takes the same entries.
-        Rows that are too long for that turn out only on the way.  At any error but a constraint's all is undone.
-        No checkpoint is made meanwhile: every now and then `apply_batch` must be called for that.
+        Otherwise change nothing and return None; the caller then passes the same entries to
+        `apply_batch()`. This method makes no checkpoints, so the caller must also use
+        `apply_batch()` from time to time.
         """
-        group = light_group(entries, self._operations)
-        if group is None:
-            return None
-        # SQLite raises an error rather than touch what is longer.
-        longest = self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, LIGHT_VALUE_BYTES_MAX)
-        self._operations.bounded = True
+        # This entry point spares the event loop the switch to the applier's thread and back. On
+        # three nodes that share two busy processors, one writer of single rows gets 18 to 20 % more
+        # commits from it, and eight writers get 7 % more.
         try:
-            if self._may_checkpoint or self._foreign_keys is not False:
-                self._let_checkpoint(allowed=False)
-                self._switch_foreign_keys(on=False)
-            return self._commit(group) if self._lock.try_begin() else None
-        except (*SQL_ERRORS, MemoryError) as error:
-            if is_same_everywhere(error):
+            batch = small_batch(entries, self._machine.schema, self._machine.table_sql)
+            if batch is None:
                 return None
-            raise environment_fault(error, f"after entry {self._state.applied_index}") from error
-        finally:
-            self._operations.bounded = False
-            self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, longest)
-
-    def _let_checkpoint(self, *, allowed: bool) -> None:
-        """Whether a COMMIT may bring what is in SQLite's write-ahead log into the database file."""
-        allowed = allowed and not (self._checkpoint and self._checkpoint.is_alive())
-        if self._may_checkpoint is not allowed:
-            self._cursor.execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES if allowed else 0}")
-            self._may_checkpoint = allowed
-
-    @contextmanager
-    def _checkpoint_apart(self, remove: Path | None = None) -> Iterator[None]:
-        """Around a large transaction: a thread makes its checkpoint, beside the next entries.
-
-        No other checkpoint may end between the COMMIT and that one.  The next COMMIT could then begin the
-        write-ahead log anew just as the thread starts, and SQLite before 3.51.3 would lose pages:
-        https://sqlite.org/wal.html#walresetbug
-        """
-        self.finish_checkpoint()
-        self._let_checkpoint(allowed=False)
-        yield
-        self._checkpoint = start_checkpoint(self._connection, remove)
+            self._checkpoints.allow_at_commit(allowed=False)
+            self._switch_foreign_keys(on=False)
+            if not self._lock.try_begin():
+                return None
+            if batch.existing_rows and has_long_row(self._connection, batch.existing_rows):
+                self._time_zone_errors.clear()
+                self._cursor.execute("ROLLBACK")
+                return None
+            return self._commit(batch.group)
+        except (sqlite3.Error, MemoryError) as error:
+            raise environment_fault(error, self._state.applied_index) from error
 
     def finish_checkpoint(self) -> None:
-        """Wait for the thread that makes one, if there is any: it has the database open."""
-        if self._checkpoint is not None:
-            self._checkpoint.join()
+        """Wait for the end of a background checkpoint, whose thread has the database open."""
+        self._checkpoints.wait()
 
-    def _apply_group(self, group: Group, *, foreign_keys: bool | None) -> Iterator[Applied]:
-        """Apply entries in one transaction if possible; each is yielded once it is committed."""
-        self._switch_foreign_keys(on=bool(foreign_keys))
+    def _apply_group(self, group: CommitGroup) -> Iterator[Applied]:
+        """Commit a group and yield its results. Repair a corrupt full-text index on the way."""
+        self._switch_foreign_keys(on=group.foreign_keys_on)
         self._lock.begin()
-        alone = foreign_keys is not None
         try:
-            yield from self._commit(group, alone=alone)
+            yield from self._commit(group)
         except sqlite3.DatabaseError as error:
-            if not is_wrong_index(error):
+            if not is_corrupt_full_text_index(error):
                 raise
         else:
             return
-        if len(group) > 1:  # An earlier entry of the group may be what makes the index wrong.
-            for each in group:
-                yield from self._apply_group([each], foreign_keys=foreign_keys)
+        if len(group.entries) > 1:  # An earlier entry of the group may have corrupted the index.
+            for entry in group.entries:
+                yield from self._apply_group(group._replace(entries=[entry]))
             return
-        # No verdict may depend on an index, and to stop would be the end of all nodes if all have the
-        # same.  It can be made anew from the rows.
+        # A verdict must not depend on an index, and stopping would end all nodes if all have the
+        # same corrupt index. So the index is rebuilt from the rows.
         self._lock.begin()
         try:
             rebuild_indexes(self._connection)
         except BaseException:
-            self._abandon()
+            self._roll_back()
             raise
-        yield from self._commit(group, alone=alone)
+        yield from self._commit(group)
 
-    def _restore(self, entry: LogEntry, command: Command, body: Restore) -> list[Applied]:
-        """Put a file in the place of what the database holds; see `restoring`."""
-        if (
-            self._outcomes.find(command.proposal_id) is not None
-            or 0 < command.expires_at_ms < entry.time_ms
-        ):
-            return list(self._apply_group([(entry, command)], foreign_keys=None))
-        self._file.check(self._state)
-        self._schema.refresh()
-        path = self.find_file(body.digest)
-        if path is None:
-            raise FileMissing(entry.index)
-        with (
-            self._checkpoint_apart(remove=path),
-            completed(self._connection, self._schema, path) as new,
-        ):
-            there = Applier(new)
-            there.prepare()
-            done = list(there._apply_group([(entry, command)], foreign_keys=None))
-            copy_into(self._connection, new, self._waiting, self._patience_s)
-        self._operations.forget_keys()
-        self._schema.forget()
-        self._read_state()
-        return done
-
-    def _commit(self, group: Group, *, alone: bool = False) -> list[Applied]:
-        """Entries that share the transaction begun; an entry with statements comes alone."""
-        self._alone = alone
+    def _commit(self, group: CommitGroup) -> list[Applied]:
+        """Apply a group in the transaction that the caller has begun, and commit it."""
         try:
-            done = self._attempt(group)
+            try:
+                applied = self._apply_entries(group)
+            except TransactionLost as lost:
+                if not group.is_exclusive:
+                    raise
+                self._lock.begin()
+                applied = self._apply_entries(group, lost.verdict)
             try:
                 self._cursor.execute("COMMIT")
             except sqlite3.IntegrityError as error:
-                if not alone:
+                if not group.is_exclusive:
                     raise
-                # What statements left to COMMIT.  The entry is alone in its transaction, so that
-                # this, too, depends on nothing else.
-                self._abandon()
+                # The entry's statements have violated a deferred foreign key. No other entry is in
+                # the transaction, so this error is the same on every node.
+                self._roll_back()
                 self._lock.begin()
                 verdict = Verdict(VerdictKind.INTEGRITY_ERROR, message=str(error))
-                done = self._attempt(group, verdict)
+                applied = self._apply_entries(group, verdict)
                 self._cursor.execute("COMMIT")
         except BaseException:
-            self._abandon()
+            self._roll_back()
             raise
-        self._state = self._next_state
-        return done
+        self._state = self._machine.state
+        return applied
 
-    def _attempt(self, group: Group, decided: Verdict | None = None) -> list[Applied]:
-        if self._file.check(self._state):
+    def _apply_entries(self, group: CommitGroup, verdict: Verdict | None = None) -> list[Applied]:
+        """Apply a group without committing. With a `verdict`, only record that for its entry."""
+        machine = self._machine
+        if self._file_check.check(self._state):
             self.on_foreign_write()
-            self._schema.refresh()
-        self._next_state = self._state
-        following = self._state.applied_index
-        done = []
-        for entry, command in group:
-            following += 1
-            if entry.index != following:
+            machine.schema.refresh()
+        machine.begin(self._state, foreign_keys_on=group.foreign_keys_on)
+        applied = []
+        for index, (entry, command) in enumerate(group.entries, self._state.applied_index + 1):
+            if entry.index != index:
                 raise OutOfOrder(
-                    f"Entry {entry.index} was to be applied where entry {following} belongs."
+                    f"Entry {entry.index} was to be applied where entry {index} belongs."
                 )
-            done.append(self._apply_entry(entry, command, decided))
-        if self._time_zones is not None:
-            self._time_zones.check()
-        self._write(group[-1][0])
-        return done
+            applied.append(machine.apply(entry, command, verdict))
+        self._time_zone_errors.check()
+        machine.store(group.entries[-1][0])
+        return applied
 
-    def _switch_foreign_keys(self, *, on: bool) -> None:
-        """SQLite's own checks; only between transactions."""
-        if self._foreign_keys is not on:
-            self._cursor.execute(f"PRAGMA foreign_keys = {int(on)}")
-            self._foreign_keys = on
-
-    def _abandon(self) -> None:
-        """Nothing of the transaction in progress stays."""
-        self._operations.forget_keys()
-        if self._time_zones is not None:
-            self._time_zones.forget()
-        if not self._operations.bounded:  # Light entries leave the schema as it is.
-            self._schema.forget()
-        self._forget_pending()
+    def _roll_back(self) -> None:
+        self._time_zone_errors.clear()
+        self._machine.forget_uncommitted()
+        self._machine.schema.clear()
         if self._connection.in_transaction:
             self._cursor.execute("ROLLBACK")
 
-    def _forget_pending(self) -> None:
-        self._outcomes.forget_pending()
-        self._changes.forget_pending()
+    def _restore(self, group: CommitGroup, command: Command, digest: bytes) -> list[Applied]:
+        """Replace the content of the database with an uploaded file; see `restoring.py`."""
+        entry, machine = group.entries[0][0], self._machine
+        if machine.earlier_verdict(entry, command) is not None:
+            return list(self._apply_group(group))
+        self._file_check.check(self._state)
+        machine.schema.refresh()
+        path = self.find_file(digest)
+        if path is None:
+            raise restoring.FileMissing(entry.index)
+        with (
+            self._checkpoints.in_background(remove=path),
+            restoring.with_system_tables(self._connection, machine.schema, path) as new,
+        ):
+            applier = Applier(new)
+            applier.prepare()
+            applied = list(applier._apply_group(group))
+            restoring.copy_into(self._connection, new, self._lock.waiting, self._lock.timeout_s)
+        machine.forget_uncommitted()
+        machine.schema.clear()
+        self._state = machine.load_state()
+        return applied
 
-    # Inside a test's transaction -----------------------------------------------------------------
+    def _switch_foreign_keys(self, *, on: bool) -> None:
+        """Switch SQLite's own checks of foreign keys, which works only between transactions."""
+        if self._foreign_keys_on is not on:
+            self._cursor.execute(f"PRAGMA foreign_keys = {int(on)}")
+            self._foreign_keys_on = on
 
-    def apply_nested(self, entry: LogEntry) -> Verdict:
-        """Apply one entry on a test's own connection, inside its transaction.  Test mode only."""
-        if entry.command is None:
-            raise ValueError("Only commands are applied in a test's transaction.")
-        command = decode_command(entry.command)
-        self._read_state()
-        self._next_state = self._state
-        self._schema.refresh()
-        self._operations.forget_keys()  # The test may have gone back.
-        self._forget_pending()
-        self._cursor.execute(f"SAVEPOINT {_NESTED}")
-        try:
-            applied = self._apply_entry(entry, command)
-            self._write(entry)
-        except BaseException:
-            self._schema.forget()
-            self._cursor.execute(f"ROLLBACK TO {_NESTED}")
-            self._cursor.execute(f"RELEASE {_NESTED}")
-            raise
-        self._cursor.execute(f"RELEASE {_NESTED}")
-        self._state = self._next_state
-        if applied.verdict is None:
-            raise AssertionError("A command always has a verdict.")
-        return applied.verdict
-
-    # One entry -----------------------------------------------------------------------------------
-
-    def _apply_entry(
-        self, entry: LogEntry, command: Command | None, decided: Verdict | None = None
-    ) -> Applied:
-        verdict = None
-        proposal_id = None
-        if command is not None:
-            proposal_id = command.proposal_id
-            verdict = self._outcomes.find(proposal_id)
-            if verdict is None:
-                expires_at_ms = command.expires_at_ms
-                if expires_at_ms and entry.time_ms > expires_at_ms:
-                    # Not stored: whatever was decided under this id before was pruned only after
-                    # it had expired, and must not be contradicted.
-                    verdict = _EXPIRED
-                else:
-                    verdict = decided or self._decide(entry, command.body)
-                    self._outcomes.record(entry.index, entry.time_ms, command, verdict)
-        if entry.index % PRUNE_EVERY == 0:
-            self._outcomes.prune(entry.time_ms)
-            staging.prune(self._cursor, entry.time_ms)
-        return Applied(entry.index, proposal_id, verdict, entry.time_ms)
-
-    def _decide(self, entry: LogEntry, body: Body) -> Verdict:
-        self._schema.follow(self._next_state.level)
-        try:
-            if isinstance(body, WriteSet):
-                return self._change(entry, body)
-            self._operations.forget_keys()
-            if isinstance(body, Restore):
-                settle_keys(self._cursor, self._schema)
-                self._changes.schema_changed()
-                self._next_state = replace(self._next_state, schema_version=entry.index)
-                return Verdict(VerdictKind.APPLIED)
-            verdict = commands.run(self._cursor, self._schema, body, entry.time_ms)
-        except Rejected as refused:
-            return refused.verdict
-        if isinstance(body, FormCluster):
-            self._next_state = tables.read_state(self._connection) or self._next_state
-        elif isinstance(body, RaiseLevel):
-            level = max(self._next_state.level, body.level)
-            self._next_state = replace(self._next_state, level=level)
-        elif isinstance(body, HandOver):
+    def _note_command(self, body: Body) -> None:
+        if isinstance(body, HandOver):
             self.hand_over_to = body.to
         self.members_changed |= isinstance(body, FormCluster | BindIncarnation | ChangeMember)
-        return verdict
-
-    def _change(self, entry: LogEntry, body: WriteSet) -> Verdict:
-        if body.fence:
-            commands.check_fence(self._cursor, body.fence)
-        statements = Statement in map(type, body.operations)
-        # One statement alone means the same on any schema.  What several mean together does not: to
-        # rebuild a table is to drop the columns that were added since.
-        alone = statements and len(body.operations) == 1 and body.reads is None
-        if not alone and body.schema_version != self._next_state.schema_version:
-            return _SCHEMA_CONFLICT
-        if body.reads is not None:
-            reads.check(self._connection, self._changes, body.reads)
-        if statements:
-            verdict = self._run_whole(entry, body, statements=True)
-            self._changes.schema_changed()
-            return verdict
-        operations = self._operations
-        if operations.is_one_step(body):
-            verdict = operations.run(body)
-        else:
-            verdict = self._run_whole(entry, body, statements=False)
-        self._changes.note(operations.changed, entry.index)
-        return verdict
-
-    def _run_whole(self, entry: LogEntry, write_set: WriteSet, *, statements: bool) -> Verdict:
-        """All of a write-set, or nothing and `Rejected`."""
-        self._cursor.execute(f"SAVEPOINT {_ENTRY}")
-        try:
-            verdict = self._run(write_set, statements=statements)
-        except Rejected:
-            if statements:
-                self._schema.forget()
-            self._undo()
-            raise
-        self._cursor.execute(f"RELEASE {_ENTRY}")
-        if statements:
-            self._next_state = replace(self._next_state, schema_version=entry.index)
-        return verdict
-
-    def _run(self, write_set: WriteSet, *, statements: bool) -> Verdict:
-        if self._foreign_keys is False:
-            verdict = self._operations.run(write_set)
-        else:
-            with deferred_actions(self._connection, self._schema):
-                verdict = self._operations.run(write_set)
-        if statements:
-            # A rename shows its new name to no authorizer.
-            if strangers := tables.strangers(self._connection):
-                message = f"the name {strangers[0]} is reserved"
-                raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message))
-            after_statements(self._cursor, self._schema, self._operations.changed)
-        expected = write_set.expected_digest
-        if expected and expected != expected_digest(self._connection, write_set):
-            raise VerificationFailed(
-                "Verify mode: the tables differ from what they were in the local transaction."
-            )
-        return verdict
-
-    def _undo(self) -> None:
-        self._operations.forget_keys()
-        if not self._connection.in_transaction:
-            # SQL that rolled everything back (`OR ROLLBACK`): can only be a replicated statement,
-            # whose entry is alone in the transaction, so that nothing else is lost.
-            if not self._alone:
-                raise EnvironmentFault("An entry's SQL undid the whole transaction of its batch.")
-            self._lock.begin()
-            return
-        self._cursor.execute(f"ROLLBACK TO {_ENTRY}")
-        self._cursor.execute(f"RELEASE {_ENTRY}")
-
-    def _run_statement(self, statement: Statement) -> int:
-        with keys_followed(self._cursor, self._schema, statement.sql):
-            fenced = not self._nested
-            return run_statement(self._connection, self._pinning, statement, fenced=fenced)
-
-    def _write(self, last: LogEntry) -> None:
-        self._outcomes.store()
-        self._changes.store()
-        before = self._next_state
-        state = AppliedState(
-            last.index,
-            last.term,
-            last.time_ms,
-            before.schema_version,
-            before.cluster_id,
-            before.group_name,
-            before.level,
-        )
-        tables.write_state(self._cursor, state)
-        self._next_state = state

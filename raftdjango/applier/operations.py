@@ -1,20 +1,36 @@
-"""Row operations and statements of one write-set, in order, against the database.
+"""Executes the operations of a write-set, in order.
 
-Whatever does not hold raises `Rejected` with the verdict; undoing is the caller's part.
+An operation is one of three kinds:
+
+* A captured row change was executed by the worker, and carries the row's before-image.
+* A blind operation was sent unexecuted, so the applier reports its keys and row count back.
+* A statement is SQL text, mostly DDL, that every node executes.
+
+An operation that fails raises `Rejected` with the verdict. The caller undoes the earlier ones.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from raftdjango.applier import staging
-from raftdjango.applier.actions import check_restrictions, delete_with_actions, update_with_actions
-from raftdjango.applier.faults import SQL_ERRORS, Rejected, is_same_everywhere, message_of
-from raftdjango.applier.keys import check_unused, choose, highest_key, lease_used
-from raftdjango.applier.plans import InsertPlan, Plan
-from raftdjango.applier.references import MESSAGE, References, sort_key
-from raftdjango.applier.schema import ACTIONS, Schema
+from raftdjango.applier import key_leases, legacy, staging
+from raftdjango.applier.conflicts import (
+    ONE_BY_ONE,
+    ROW_COUNT_DIFFERS,
+    ROW_GONE,
+    check_before_image,
+    conflict,
+)
+from raftdjango.applier.errors import (
+    SQL_ERRORS,
+    Rejected,
+    is_deterministic,
+    message_of,
+    operational_error,
+)
+from raftdjango.applier.foreign_key_actions import ForeignKeyActions
+from raftdjango.applier.foreign_key_checks import FOREIGN_KEY_FAILED, ForeignKeyChecks
 from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
@@ -25,447 +41,326 @@ from raftdjango.entries import (
     InsertStaged,
     Operation,
     Statement,
-    Table,
     Update,
     ValidatedRead,
     Verdict,
     VerdictKind,
-    row_digest,
 )
-from raftdjango.entries.chosen_keys import keys_chosen_by
 from raftdjango.entries.rows import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.entries import Row, Value, WriteSet
-
-CHANGED = "changed"
-GONE = "gone"
-PRESENT = "present"
-ROWS = "rows"
-SCHEMA = "schema"
-ONE_BY_ONE = "one by one"
-"""The rows have to be changed as a transaction has changed them before."""
-# Messages of conflicts are part of stored verdicts: words for programs, not for people.
-
-PLANS_MAX = 4096
+    from raftdjango.applier.schema_cache import SchemaCache
+    from raftdjango.applier.table_sql import BlindInsertSql, TableSql, TableSqlCache
+    from raftdjango.entries import Row, WriteSet
 
 _CAPTURED = (Insert, InsertStaged, Update, Delete, ValidatedRead)
+_APPLIED = Verdict(VerdictKind.APPLIED)
 
 
-def conflict(table: Table, key: Row, message: str) -> Rejected:
-    """The verdict that another transaction came first."""
-    return Rejected(Verdict(VerdictKind.CONFLICT, table=table.name, key=key, message=message))
-
-
-class Operations:
-    """Executes the operations of one write-set after another."""
+class OperationExecutor:
+    """Executes one write-set after another on the applier's connection."""
 
     def __init__(
         self,
         connection: sqlite3.Connection,
-        schema: Schema,
-        run_statement: Callable[[Statement], int],
+        schema: SchemaCache,
+        table_sql: TableSqlCache,
+        execute_statement: Callable[[Statement], int],
     ) -> None:
         self._cursor = connection.cursor()
         self._cursor.row_factory = None
         self._schema = schema
-        self._run_statement = run_statement
-        self._plans: dict[str, Plan] = {}
-        self._generation = -1
-        self.references = References()
-        self.row_count = 0
-        self.rows: list[Row] = []
-        self.changed: set[str] = set()
-        """Tables of which the write-set has changed rows so far."""
-        self._next_keys: dict[str, int] = {}
-        """By AUTOINCREMENT table, the key behind all used or leased, as long as that is certain."""
-        self._keys_chosen: set[str] = set()
-        """Tables of which the write-set gives keys without a lease."""
-        self._statements = False
-        """Whether it has statements, behind which all leases are void."""
-        self.bounded = False
-        """Values may be shorter for now than they ever may, and rows are read only to learn their length."""
+        self._table_sql = table_sql
+        self._execute_statement = execute_statement
+        self._row_count = 0
+        self._returned_rows: list[Row] = []
+        self.changed_tables: set[str] = set()
+        """The tables in which the current write-set has changed rows."""
+        self.next_keys: dict[str, int] = {}
+        """A cache of the next free key of AUTOINCREMENT tables.
+
+        Clear it whenever keys may have been used or leased in another way, and after a rollback.
+        """
+        self._checks = ForeignKeyChecks()
+        self._actions = ForeignKeyActions(
+            self._cursor,
+            table_sql,
+            self._checks,
+            on_table_changed=self.changed_tables.add,
+            on_key_changed=self.next_keys.clear,
+        )
+        self._legacy_reads = legacy.ValidatedReads(self._cursor, schema, table_sql)
         self._methods: dict[type, Callable[..., None]] = {
             Insert: self._inserts,
             InsertStaged: self._insert_staged,
-            BlindInsert: self._blind_inserts,
             Update: self._update,
             Delete: self._delete,
-            ValidatedRead: self._read,
-            Statement: self._statement,
+            BlindInsert: self._blind_inserts,
             BlindUpdate: self._blind_update,
             BlindDelete: self._blind_delete,
             ChangeWhere: self._change_where,
+            Statement: self._statement,
+            ValidatedRead: self._legacy_reads.check,
         }
 
-    def run(self, write_set: WriteSet) -> Verdict:
-        """Make all changes and check all foreign keys; the verdict, or `Rejected`."""
-        self.references.touched.clear()
-        self.row_count, self.rows = 0, []
-        self.changed.clear()
-        self._keys_chosen.clear()
+    def execute(self, write_set: WriteSet) -> Verdict:
+        """Make all changes and check the foreign keys. Return the verdict, or raise `Rejected`."""
         operations = write_set.operations
-        self._statements = Statement in map(type, operations)
+        self._checks.pending.clear()
+        self._row_count, self._returned_rows = 0, []
+        self.changed_tables.clear()
+        self._legacy_reads.begin(has_statements=Statement in map(type, operations))
         position = 0
         while position < len(operations):
             first = operations[position]
             kind = type(first)
-            if _may_raise_keys(first):
-                self.forget_keys()
+            if _may_raise_highest_key(first):
+                self.next_keys.clear()
             try:
                 method, end = self._methods[kind], position + 1
                 if kind is Insert or kind is BlindInsert:
-                    while end < len(operations) and _is_alike(first, operations[end]):
+                    while end < len(operations) and _have_same_sql(first, operations[end]):
                         end += 1
                     method(operations[position:end])
                 else:
                     method(first)
                 position = end
             except SQL_ERRORS as error:
-                self._end_statement()
-                if not self._is_verdict(error):
+                self._reset_cursor()
+                if not is_deterministic(error):
                     raise
-                raise Rejected(_verdict(first, error)) from error
-        for name in sorted(self._keys_chosen):
-            lease_used(self._cursor, self._schema, name)
-        if self.references.touched and not write_set.foreign_keys_off:
-            self._check_references(operations)
-        if self.row_count or self.rows:
-            return Verdict(VerdictKind.APPLIED, row_count=self.row_count, rows=tuple(self.rows))
+                raise Rejected(_verdict_for_error(first, error)) from error
+        self._legacy_reads.finish()
+        if self._checks.pending and not write_set.foreign_keys_off:
+            self._check_foreign_keys(operations)
+        if self._row_count or self._returned_rows:
+            rows = tuple(self._returned_rows)
+            return Verdict(VerdictKind.APPLIED, row_count=self._row_count, rows=rows)
         return _APPLIED
 
-    def _end_statement(self) -> None:
-        """The driver leaves a statement under way if it cannot decode a text.  That would fail a later DROP."""
-        self._cursor.execute("SELECT 1 WHERE 0")
-
-    def _is_verdict(self, error: Exception) -> bool:
-        """Whether every node meets this error, also one whose applier is not `bounded`."""
-        if self.bounded:
-            return isinstance(error, sqlite3.IntegrityError)
-        return is_same_everywhere(error)
-
-    def forget_keys(self) -> None:
-        """Other rows have come, keys were leased, or something was undone: look them up again."""
-        self._next_keys.clear()
-
-    @property
-    def knows_schema(self) -> bool:
-        """Whether foreign keys were read since the schema changed last: that takes its time."""
-        return self._schema.is_read
-
-    def plan(self, table: Table) -> Plan:
-        """How to work on a table, kept until the schema changes."""
-        if self._generation != self._schema.generation:
-            self._plans.clear()
-            self._generation = self._schema.generation
-        plan = self._plans.get(table.name)
-        if plan is None or (plan.table is not table and plan.table != table):
-            if len(self._plans) >= PLANS_MAX:
-                self._plans.clear()
-            plan = self._plans[table.name] = Plan(table, self._schema)
-        return plan
-
-    def is_one_step(self, write_set: WriteSet) -> bool:
-        """Is the whole write-set one SQL statement that needs no undoing, failed or not?"""
-        if len(write_set.operations) != 1 or write_set.expected_digest:
-            return False
-        operation = write_set.operations[0]
-        if isinstance(operation, Statement):
-            return False
-        if getattr(operation, "expected_rows", None) is not None:
-            return False
-        if isinstance(operation, (BlindUpdate, BlindDelete)) and len(operation.keys) != 1:
-            return False
-        plan = self.plan(operation.table)
-        return not (plan.has_foreign_keys or plan.has_triggers)
-
-    def _check_references(self, operations: Sequence[Operation]) -> None:
+    def _check_foreign_keys(self, operations: Sequence[Operation]) -> None:
         try:
-            violated = self.references.violation(self._cursor)
-        except sqlite3.Error as error:  # A generated column may fail when it is read.
-            self._end_statement()
-            if not self._is_verdict(error):
+            violated = self._checks.first_violation(self._cursor)
+        except sqlite3.Error as error:  # Reading a generated column can fail.
+            self._reset_cursor()
+            if not is_deterministic(error):
                 raise
-            message = message_of(error)
-            raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, message=message)) from error
+            raise operational_error(message_of(error)) from error
         if violated:
             captured = any(isinstance(operation, _CAPTURED) for operation in operations)
             kind = VerdictKind.CONSTRAINT_CONFLICT if captured else VerdictKind.INTEGRITY_ERROR
-            raise Rejected(Verdict(kind, table=violated.child, message=MESSAGE))
+            raise Rejected(Verdict(kind, table=violated.child, message=FOREIGN_KEY_FAILED))
 
-    def _execute_many(self, sql: str, rows: Sequence[Row]) -> int:
-        """Row by row: within a savepoint, each INSERT of several rows journals its pages anew, in a temporary file."""
+    def _reset_cursor(self) -> None:
+        """End the query that the driver leaves open after a decoding error. It would block DROP."""
+        self._cursor.execute("SELECT 1 WHERE 0")
+
+    def _insert_rows(self, sql: str, rows: Sequence[Row]) -> int:
+        """Execute an INSERT once for each row, and return the number of inserted rows.
+
+        An INSERT of several rows would be slower: inside a savepoint, SQLite journals its pages a
+        second time, in a temporary file.
+        """
         if len(rows) == 1:
             return self._cursor.execute(sql, rows[0]).rowcount
-        # On a cursor of its own.  One that lives on keeps the statement, and then closing the connection
-        # leaves the file open and SQLite's write-ahead log beside it.
+        # A long-lived cursor would keep the statement after executemany(). Closing the connection
+        # would then leave the file open, and SQLite's write-ahead log beside it.
         return self._cursor.connection.executemany(sql, rows).rowcount
 
-    # Captured ------------------------------------------------------------------------------------
-
-    def _certify(self, plan: Plan, key: Row, before: bytes) -> Row:
-        """The row of this key, which must be as the transaction read it."""
-        rows = self._cursor.execute(plan.select_by_key, key).fetchall()
-        if not rows:
-            if before:
-                raise conflict(plan.table, key, GONE)
-            return ()
-        if len(rows) > 1:
-            # SQLite allows that where a part of the key is NULL.
-            message = f"the key is not unique in table {plan.table.name}"
-            kind = VerdictKind.OPERATIONAL_ERROR
-            raise Rejected(Verdict(kind, table=plan.table.name, key=key, message=message))
-        row: Row = rows[0]
-        if not before:
-            raise conflict(plan.table, key, PRESENT)
-        own = row[: len(plan.table.columns)] if plan.extra else row
-        if row_digest(own) != before:
-            raise conflict(plan.table, key, CHANGED)
-        return row
-
-    def _wrote(self, plan: Plan, count: int, captured: int = 1) -> None:
-        """A trigger may ignore a row here that it let pass in the worker, as another transaction came first."""
-        if plan.has_triggers and count != captured and self._schema.is_exact:
-            raise conflict(plan.table, (), ROWS)
-        self.changed.add(plan.table.name)
-
-    def _reread(self, plan: Plan, row: Row) -> Row:
-        """A whole row with generated columns that foreign keys need, after it was written."""
-        if not plan.extra:
-            return row
-        found = self._cursor.execute(plan.select_by_key, plan.table.key_of(row)).fetchone()
-        return row if found is None else found
+    # Captured row changes ------------------------------------------------------------------------
 
     def _inserts(self, operations: Sequence[Insert]) -> None:
-        plan = self.plan(operations[0].table)
-        count = self._execute_many(plan.insert_whole, [each.row for each in operations])
-        self._wrote(plan, count, len(operations))
-        if plan.outgoing:
-            rows = [self._reread(plan, each.row) for each in operations]
-            self.references.written(plan, rows)
+        sql = self._table_sql.get(operations[0].table)
+        count = self._insert_rows(sql.insert_row, [each.row for each in operations])
+        self._note_captured_write(sql, count, len(operations))
+        if sql.outgoing:
+            rows = [self._with_generated_columns(sql, each.row) for each in operations]
+            self._checks.note_written(sql, rows)
 
     def _insert_staged(self, operation: InsertStaged) -> None:
-        plan, piece = self.plan(operation.table), (operation.first, operation.count)
-        if staging.count(self._cursor, *piece) != operation.count:
-            raise conflict(plan.table, (), GONE)
-        sql = plan.insert_from(staging.select(len(plan.table.columns)))
-        places = tuple({place for link in plan.outgoing for place in link.positions})
-        rows = set(self._cursor.execute(sql + plan.returning(places), piece))
-        self._wrote(plan, self._cursor.rowcount, operation.count)
-        self.references.written(plan, [plan.spread(places, row) for row in rows])
+        sql, row_range = self._table_sql.get(operation.table), (operation.first, operation.count)
+        if staging.count(self._cursor, *row_range) != operation.count:
+            raise conflict(sql.table.name, ROW_GONE)
+        insert = sql.insert_from(staging.select_sql(len(sql.table.columns)))
+        positions = tuple({at for reference in sql.outgoing for at in reference.positions})
+        rows = set(self._cursor.execute(insert + sql.returning(positions), row_range))
+        self._note_captured_write(sql, self._cursor.rowcount, operation.count)
+        self._checks.note_written(sql, [sql.pad_row(positions, row) for row in rows])
 
     def _update(self, operation: Update) -> None:
-        plan = self.plan(operation.table)
-        old = self._certify(plan, operation.key, operation.before)
-        if operation.changes:
-            columns, values = zip(*operation.changes, strict=True)
-            self._cursor.execute(plan.update(columns), (*values, *operation.key))
-            self._wrote(plan, self._cursor.rowcount)
-            if plan.has_foreign_keys:
-                self.references.changed(plan, old, self._changed(plan, old, operation.changes))
-
-    def _changed(self, plan: Plan, old: Row, changes: tuple[tuple[int, Value], ...]) -> Row:
-        new = list(old)
-        for position, value in changes:
-            new[position] = value
-        return self._reread(plan, tuple(new))
+        sql = self._table_sql.get(operation.table)
+        old = check_before_image(self._cursor, sql, operation.key, operation.before)
+        if not operation.changes:
+            return
+        columns, values = zip(*operation.changes, strict=True)
+        self._cursor.execute(sql.update(columns), (*values, *operation.key))
+        self._note_captured_write(sql, self._cursor.rowcount)
+        if sql.has_foreign_keys:
+            new = list(old)
+            for position, value in operation.changes:
+                new[position] = value
+            self._checks.note_updated(sql, old, self._with_generated_columns(sql, tuple(new)))
 
     def _delete(self, operation: Delete) -> None:
-        plan = self.plan(operation.table)
-        old = self._certify(plan, operation.key, operation.before)
-        self._cursor.execute(plan.delete_by_key, operation.key)
-        self._wrote(plan, self._cursor.rowcount)
-        if plan.incoming:
-            self.references.removed(plan, old)
+        sql = self._table_sql.get(operation.table)
+        old = check_before_image(self._cursor, sql, operation.key, operation.before)
+        self._cursor.execute(sql.delete_by_key, operation.key)
+        self._note_captured_write(sql, self._cursor.rowcount)
+        if sql.incoming:
+            self._checks.note_deleted(sql, old)
 
-    def _read(self, operation: ValidatedRead) -> None:
-        if chosen := keys_chosen_by(operation):
-            self._keys_chosen.add(chosen[0])
-            check_unused(self._cursor, self._schema, *chosen, or_leased=not self._statements)
-        else:
-            self._certify(self.plan(operation.table), operation.key, operation.before)
+    def _note_captured_write(self, sql: TableSql, count: int, captured_count: int = 1) -> None:
+        # If another transaction came first, a trigger may ignore a row that it let pass in the
+        # worker.
+        if sql.has_triggers and count != captured_count and self._schema.is_exact:
+            raise conflict(sql.table.name, ROW_COUNT_DIFFERS)
+        self.changed_tables.add(sql.table.name)
 
-    # Statements ----------------------------------------------------------------------------------
+    def _with_generated_columns(self, sql: TableSql, row: Row) -> Row:
+        """Return a row that was just written, with the generated columns that foreign keys use."""
+        if not sql.generated:
+            return row
+        found = self._cursor.execute(sql.select_by_key, sql.table.key_of(row)).fetchone()
+        return row if found is None else found
 
-    def _statement(self, operation: Statement) -> None:
-        try:
-            self.row_count = self._run_statement(operation)
-        finally:
-            self._schema.refresh()
-
-    # Blind ---------------------------------------------------------------------------------------
+    # Blind operations ----------------------------------------------------------------------------
 
     def _blind_inserts(self, operations: Sequence[BlindInsert]) -> None:
         first = operations[0]
-        plan = self.plan(first.table)
-        name, insert = first.table.name, plan.blind_insert(first)
+        sql = self._table_sql.get(first.table)
+        name, insert = first.table.name, sql.blind_insert(first)
         if first.without_key:
-            key = self._first_key(name, len(operations))
+            key = self._choose_keys(name, len(operations))
             rows = []
             for each in operations:
                 rows.append((*each.values, key))
-                if insert.answers_key:
-                    self.rows.append((key,))
+                if insert.returns_only_key:
+                    self._returned_rows.append((key,))
                 key += 1
         else:
             rows = [each.values for each in operations]
-            self._check_key_choice(plan, insert.columns, rows)
-        self.changed.add(name)
-        self.row_count = 1
-        if insert.asked or insert.answers_row:
-            self._insert_asking(plan, insert, rows)
+            self._check_keys_left(sql, insert.columns, rows)
+        self.changed_tables.add(name)
+        self._row_count = 1
+        if insert.returned_count or insert.returns_row:
+            self._insert_returning(sql, insert, rows)
         else:
-            self._execute_many(insert.sql, rows)
-        if plan.outgoing and not insert.answers_row:
-            self.references.written(plan, [plan.spread(insert.columns, row) for row in rows])
+            self._insert_rows(insert.sql, rows)
+        if sql.outgoing and not insert.returns_row:
+            self._checks.note_written(sql, [sql.pad_row(insert.columns, row) for row in rows])
         for each in operations:
-            if each.expected_rows not in (None, 1):
-                raise conflict(plan.table, (), ROWS)
-        if first.without_key and plan.declared and plan.declared.autoincrement:
-            self._next_keys[name] = key
+            if each.expected_rows is not None:
+                legacy.check_row_count(each, 1)
+        if first.without_key and sql.has_autoincrement:
+            self.next_keys[name] = key
 
-    def _first_key(self, name: str, count: int) -> int:
-        first = self._next_keys.pop(name, INTEGER_MAX)
+    def _choose_keys(self, name: str, count: int) -> int:
+        """Return the first of `count` consecutive free keys."""
+        first = self.next_keys.pop(name, INTEGER_MAX)
         if first + count > INTEGER_MAX:
-            first = choose(self._cursor, self._schema, name, count)
+            first = key_leases.choose_keys(self._cursor, self._schema, name, count)
         return first
 
-    def _insert_asking(self, plan: Plan, insert: InsertPlan, rows: Sequence[Row]) -> None:
-        for values in rows:
-            (row,) = self._cursor.execute(insert.sql, values).fetchall()
-            if insert.asked:
-                self.rows.append(row[: insert.asked])
-            if insert.answers_row:
-                self.references.written(plan, (row[insert.asked :],))
+    def _check_keys_left(
+        self, sql: TableSql, columns: tuple[int, ...], rows: Sequence[Row]
+    ) -> None:
+        """Reject rows whose keys SQLite would have to choose beyond the largest integer.
 
-    def _check_key_choice(self, plan: Plan, columns: tuple[int, ...], rows: Sequence[Row]) -> None:
-        """Behind the highest key there is, SQLite draws one at random, or says the disk is full."""
-        place = plan.table.key[0]
-        if place in columns:
-            at = columns.index(place)
+        SQLite would then draw a key at random, or report a full disk.
+        """
+        key_position = sql.table.key[0]
+        if key_position in columns:
+            at = columns.index(key_position)
             if None not in [row[at] for row in rows]:
                 return
-        declared = plan.declared
-        if declared is None or not declared.integer_key:
+        if sql.definition is None or not sql.definition.has_automatic_key:
             return
-        if highest_key(self._schema, declared) + len(rows) > INTEGER_MAX:
-            message = f"table {plan.table.name} has no keys left"
-            raise Rejected(
-                Verdict(VerdictKind.OPERATIONAL_ERROR, table=plan.table.name, message=message)
-            )
+        if key_leases.highest_key(self._schema, sql.definition) + len(rows) > INTEGER_MAX:
+            raise key_leases.no_keys_left(sql.table.name)
+
+    def _insert_returning(self, sql: TableSql, insert: BlindInsertSql, rows: Sequence[Row]) -> None:
+        for values in rows:
+            (row,) = self._cursor.execute(insert.sql, values).fetchall()
+            if insert.returned_count:
+                self._returned_rows.append(row[: insert.returned_count])
+            if insert.returns_row:
+                self._checks.note_written(sql, (row[insert.returned_count :],))
 
     def _blind_update(self, operation: BlindUpdate) -> None:
-        plan = self.plan(operation.table)
+        sql = self._table_sql.get(operation.table)
         columns, values = zip(*operation.changes, strict=True)
-        sql = plan.update(columns)
+        update = sql.update(columns)
         count = 0
         for key in dict.fromkeys(operation.keys):
-            if not plan.has_foreign_keys:
-                count += self._cursor.execute(sql, (*values, *key)).rowcount
-                continue
-            old = self._cursor.execute(plan.select_by_key, key).fetchone()
-            if old is not None:
+            if not sql.has_foreign_keys:
+                count += self._cursor.execute(update, (*values, *key)).rowcount
+            elif old := self._cursor.execute(sql.select_by_key, key).fetchone():
                 count += 1
-                update_with_actions(self, plan, old, operation.changes)
-        self._counted(operation, count)
+                self._actions.update(sql, old, operation.changes)
+        self._note_blind_write(operation, count)
 
     def _blind_delete(self, operation: BlindDelete) -> None:
-        plan = self.plan(operation.table)
+        sql = self._table_sql.get(operation.table)
         count = 0
         keys = dict.fromkeys(operation.keys)
-        # In SQLite's order, where it matters what is deleted first.
-        for key in sorted(keys, key=sort_key) if plan.incoming else keys:
-            if not plan.incoming:
-                if self.bounded:
-                    # DELETE gives back a row's pages without a look at its length.
-                    self._cursor.execute(plan.select_by_key, key).fetchone()
-                count += self._cursor.execute(plan.delete_by_key, key).rowcount
-                continue
-            old = self._cursor.execute(plan.select_by_key, key).fetchone()
-            if old is not None:
+        # With foreign keys the order matters, so the rows are deleted in SQLite's order.
+        for key in sorted(keys, key=_sqlite_order) if sql.incoming else keys:
+            if not sql.incoming:
+                count += self._cursor.execute(sql.delete_by_key, key).rowcount
+            elif old := self._cursor.execute(sql.select_by_key, key).fetchone():
                 count += 1
-                if any(link.foreign_key.on_delete in ACTIONS for link in plan.incoming):
-                    delete_with_actions(self, plan, old)
-                else:
-                    self.delete_row(plan, old)
-                    check_restrictions(self, plan, old)
-        self._counted(operation, count)
-
-    def _counted(self, operation: BlindUpdate | BlindDelete | ChangeWhere, count: int) -> None:
-        self.row_count = count
-        if count:
-            self.changed.add(operation.table.name)
-        if operation.expected_rows not in (None, count):
-            keys = () if isinstance(operation, ChangeWhere) else operation.keys
-            key = keys[0] if len(keys) == 1 else ()
-            raise conflict(operation.table, key, ROWS)
+                self._actions.delete(sql, old)
+        self._note_blind_write(operation, count)
 
     def _change_where(self, operation: ChangeWhere) -> None:
-        """Change all rows at once.
+        """Update or delete all rows that meet a condition, with one SQL statement.
 
-        Which of them SQLite meets first differs from node to node.  So no verdict may tell: an error says only
-        that the rows have to be changed one by one.
+        The order in which SQLite visits the rows differs between nodes, and so may the first error.
+        Every error therefore becomes the same conflict, `ONE_BY_ONE`.
         """
-        plan, columns = self.plan(operation.table), operation.columns
+        sql, columns = self._table_sql.get(operation.table), operation.columns
         if columns:
-            # What is behind the table's own columns is generated from any of them.
-            reached = {*columns, *range(len(plan.table.columns), plan.width)}
-            links = [link for link in plan.outgoing if not reached.isdisjoint(link.positions)]
-        elif any(link.foreign_key.on_delete != "NO ACTION" for link in plan.incoming):
-            raise conflict(plan.table, (), ONE_BY_ONE)
+            # Any update may change the generated columns, which come after the table's own.
+            affected = {*columns, *range(len(sql.table.columns), sql.width)}
+            references = [each for each in sql.outgoing if not affected.isdisjoint(each.positions)]
+        elif any(reference.foreign_key.on_delete != "NO ACTION" for reference in sql.incoming):
+            raise conflict(sql.table.name, ONE_BY_ONE)
         else:
-            links = plan.incoming
-        verb = f"UPDATE OR ABORT {plan.name}" if columns else f"DELETE FROM {plan.name}"
-        places = sorted({place for link in links for place in link.positions})
-        returning = plan.returning(places)
-        found = self._cursor.execute(f"{verb} {operation.sql}{returning}", operation.parameters)
-        rows = found.fetchall()
-        self._counted(operation, len(rows) if places else found.rowcount)
-        for row in {plan.spread(tuple(places), row) for row in rows}:
+            references = sql.incoming
+        verb = f"UPDATE OR ABORT {sql.name}" if columns else f"DELETE FROM {sql.name}"
+        positions = sorted({at for reference in references for at in reference.positions})
+        statement = f"{verb} {operation.sql}{sql.returning(positions)}"
+        rows = self._cursor.execute(statement, operation.parameters).fetchall()
+        self._note_blind_write(operation, len(rows) if positions else self._cursor.rowcount)
+        for row in {sql.pad_row(tuple(positions), row) for row in rows}:
             if columns:
-                self.references.written(plan, (row,))
+                self._checks.note_written(sql, (row,))
             else:
-                self.references.removed(plan, row)
+                self._checks.note_deleted(sql, row)
 
-    # Single rows, for the actions of foreign keys ------------------------------------------------
+    def _note_blind_write(
+        self, operation: BlindUpdate | BlindDelete | ChangeWhere, count: int
+    ) -> None:
+        self._row_count = count
+        if count:
+            self.changed_tables.add(operation.table.name)
+        if operation.expected_rows is not None:
+            legacy.check_row_count(operation, count)
 
-    def delete_row(self, plan: Plan, old: Row) -> None:
-        """Delete a row that was read whole."""
-        self._cursor.execute(plan.delete_by_key, plan.table.key_of(old))
-        self.changed.add(plan.table.name)
-        self.references.removed(plan, old)
+    # Statements ----------------------------------------------------------------------------------
 
-    def update_row(self, plan: Plan, old: Row, changes: tuple[tuple[int, Value], ...]) -> Row:
-        """Change a row that was read whole; the new one, as stored."""
-        columns, values = zip(*changes, strict=True)
-        self._cursor.execute(plan.update(columns), (*values, *plan.table.key_of(old)))
-        self.changed.add(plan.table.name)
-        key = list(plan.table.key_of(old))
-        for position, value in changes:
-            if position in plan.table.key:
-                self.forget_keys()
-                key[plan.table.key.index(position)] = value
-        new: Row = self._cursor.execute(plan.select_by_key, key).fetchone() or old
-        self.references.changed(plan, old, new)
-        return new
-
-    def plan_of(self, name: str) -> Plan | None:
-        """How to work on a table known by name alone."""
-        declared = self._schema.table(name)
-        return None if declared is None else self.plan(declared.table)
-
-    def select(self, sql: str, parameters: Sequence[Value] = ()) -> list[Row]:
-        """All rows of a query."""
-        return self._cursor.execute(sql, parameters).fetchall()
+    def _statement(self, statement: Statement) -> None:
+        try:
+            with key_leases.follow_statement(self._cursor, self._schema, statement.sql):
+                self._row_count = self._execute_statement(statement)
+        finally:
+            self._schema.refresh()
 
 
-_APPLIED = Verdict(VerdictKind.APPLIED)
-
-
-def _may_raise_keys(operation: Operation) -> bool:
-    """Whether tables may have larger keys after it, but for rows that come without."""
+def _may_raise_highest_key(operation: Operation) -> bool:
+    """Return whether the operation may write a key that the applier has not chosen itself."""
     if isinstance(operation, BlindInsert):
         return not operation.without_key
     if isinstance(operation, (Update, BlindUpdate)):
@@ -473,8 +368,8 @@ def _may_raise_keys(operation: Operation) -> bool:
     return isinstance(operation, (Insert, InsertStaged, Statement))
 
 
-def _is_alike(first: Operation, other: Operation) -> bool:
-    """Whether one SQL text serves both inserts."""
+def _have_same_sql(first: Operation, other: Operation) -> bool:
+    """Return whether two inserts differ only in their values."""
     if isinstance(first, Insert):
         return isinstance(other, Insert) and other.table is first.table
     return (
@@ -488,10 +383,15 @@ def _is_alike(first: Operation, other: Operation) -> bool:
     )
 
 
-def _verdict(operation: Operation, error: Exception) -> Verdict:
-    """What an error that every node meets means for the kind of operation that met it."""
-    table = getattr(operation, "table", None)
-    name = table.name if table is not None else ""
+def _sqlite_order(key: Row) -> list[tuple[int, Any]]:
+    """Return a sort key that orders values as SQLite does: NULL, numbers, texts, blobs."""
+    ranks: dict[type, int] = {str: 1, bytes: 2}
+    return [(-1, 0) if value is None else (ranks.get(type(value), 0), value) for value in key]
+
+
+def _verdict_for_error(operation: Operation, error: Exception) -> Verdict:
+    """Return the verdict for a deterministic error that SQLite raised at this operation."""
+    name = "" if isinstance(operation, Statement) else operation.table.name
     if isinstance(operation, ChangeWhere):
         return Verdict(VerdictKind.CONFLICT, table=name, message=ONE_BY_ONE)
     message = message_of(error)
@@ -499,6 +399,6 @@ def _verdict(operation: Operation, error: Exception) -> Verdict:
         return Verdict(VerdictKind.OPERATIONAL_ERROR, table=name, message=message)
     if not isinstance(operation, _CAPTURED):
         return Verdict(VerdictKind.INTEGRITY_ERROR, table=name, message=message)
-    # Which row it was is not known of several inserted at once.
+    # Inserts are executed together, so the row that failed is not known.
     key = operation.key if isinstance(operation, (Update, Delete)) else ()
     return Verdict(VerdictKind.CONSTRAINT_CONFLICT, table=name, key=key, message=message)

@@ -16,10 +16,11 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import open_database
-from raftdjango.applier.faults import Locked
-from raftdjango.applier.keys import after_statements, lease_used
+from raftdjango.applier.errors import Locked
+from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
 from raftdjango.entries.errors import EnvironmentFault
 from raftdjango.sql.digests import user_tables
+from raftdjango.sql.schema import objects
 from raftdjango.system_tables.schema import TABLES, own_tables
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from raftdjango.applier.schema import Schema
+    from raftdjango.applier.schema_cache import SchemaCache
 
 POLL_S = 0.005
 
@@ -43,7 +44,9 @@ class FileMissing(EnvironmentFault):
 
 
 @contextmanager
-def completed(live: sqlite3.Connection, schema: Schema, path: Path) -> Iterator[sqlite3.Connection]:
+def with_system_tables(
+    live: sqlite3.Connection, schema: SchemaCache, path: Path
+) -> Iterator[sqlite3.Connection]:
     """The file at `path` with the own tables of `live`, for its entry to be applied.
 
     `schema`: of `live`, in whose tables keys were used that the file may not know.
@@ -60,7 +63,7 @@ def completed(live: sqlite3.Connection, schema: Schema, path: Path) -> Iterator[
         new.execute("BEGIN IMMEDIATE")
         _copy_own_tables(live, new)
         for name in user_tables(live):
-            lease_used(new.cursor(), schema, name)
+            lease_used_keys(new.cursor(), schema, name)
         new.execute("COMMIT")
         yield new
 
@@ -79,28 +82,25 @@ def match_pages(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
 def _copy_own_tables(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
     for name in TABLES:
         new.execute(f"DROP TABLE IF EXISTS main.{name}")
-    marks = ", ".join("?" * len(TABLES))
-    for (sql,) in live.execute(
-        f"SELECT sql FROM main.sqlite_master WHERE tbl_name IN ({marks}) AND sql NOT NULL ORDER BY rowid",
-        TABLES,
-    ).fetchall():
-        new.execute(sql)
+    for each in objects(live):
+        if each.table in TABLES and each.sql:
+            new.execute(each.sql)
     for name in own_tables(live):
         rows = live.execute(f"SELECT * FROM main.{name}")
-        places = ", ".join("?" * len(rows.description))
-        new.executemany(f"INSERT INTO main.{name} VALUES ({places})", rows)
+        marks = ", ".join("?" * len(rows.description))
+        new.executemany(f"INSERT INTO main.{name} VALUES ({marks})", rows)
 
 
-def settle_keys(cursor: sqlite3.Cursor, schema: Schema) -> None:
+def lease_restored_keys(cursor: sqlite3.Cursor, schema: SchemaCache) -> None:
     """Keys go on above all that the file has used, and above all that the cluster has."""
-    after_statements(cursor, schema, user_tables(cursor.connection))
+    sync_with_tables(cursor, schema, user_tables(cursor.connection))
 
 
 def copy_into(
     live: sqlite3.Connection,
     new: sqlite3.Connection,
     waiting: Callable[[int], AbstractContextManager[object]],
-    patience_s: float,
+    timeout_s: float,
 ) -> None:
     """Have the live database hold what `new` does; durable when this returns.
 
@@ -111,7 +111,7 @@ def copy_into(
     def step(status: int, remaining: int, total: int) -> None:
         if (
             status in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
-            and time.monotonic() - began > patience_s
+            and time.monotonic() - began > timeout_s
         ):
             raise Locked("Another process holds the database's write lock.")
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.faults import Rejected
+from raftdjango.applier.errors import Rejected
 from raftdjango.entries import Verdict, VerdictKind
 from raftdjango.entries.commands import STAGED_COLUMNS_MAX
-from raftdjango.system_tables.schema import STAGED, has_table
+from raftdjango.sql.schema import has_table
+from raftdjango.system_tables.schema import STAGED
 
 if TYPE_CHECKING:
     import sqlite3
@@ -50,7 +51,7 @@ def count(cursor: sqlite3.Cursor, first: int, length: int) -> int:
     return int(found)
 
 
-def select(width: int) -> str:
+def select_sql(width: int) -> str:
     """The query for the rows of a range, in order.  Parameters: its first number and its length."""
     return f"SELECT {_columns(width)} {_RANGE} ORDER BY id"
 
@@ -72,4 +73,4 @@ def prune(cursor: sqlite3.Cursor, time_ms: int) -> None:
 
 
 def _columns(width: int) -> str:
-    return ", ".join(f"c{place}" for place in range(width))
+    return ", ".join(f"c{position}" for position in range(width))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 from raftdjango.sql.pinning import FORBIDDEN_FUNCTIONS, Pinning
@@ -24,32 +25,11 @@ _DENIED = frozenset(
         sqlite3.SQLITE_CREATE_TEMP_VIEW,
     }
 )
-_DERIVED = frozenset({sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE})
+_MAINTENANCE = frozenset({sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE})
 """Without a name they mean every table, ours included, and change nothing that rows say.
 
 They are replicated because index and statistics are part of the file, which is equal on every node."""
 _READS = frozenset({sqlite3.SQLITE_READ, sqlite3.SQLITE_SELECT, sqlite3.SQLITE_RECURSIVE})
-
-
-def authorize(action: int, first: str | None, second: str | None, *_: object) -> int:
-    """What a replicated statement may do: not leave the entry's transaction, not touch our tables."""
-    if action in _READS:
-        return sqlite3.SQLITE_OK
-    if action in _DENIED:
-        return sqlite3.SQLITE_DENY
-    if action == sqlite3.SQLITE_PRAGMA and second is not None and first not in _HARMLESS_PRAGMAS:
-        return sqlite3.SQLITE_DENY
-    if action == sqlite3.SQLITE_FUNCTION:
-        forbidden = (second or "").lower() in FORBIDDEN_FUNCTIONS
-        return sqlite3.SQLITE_DENY if forbidden else sqlite3.SQLITE_OK
-    if action in _DERIVED:
-        return sqlite3.SQLITE_OK
-    # DROP INDEX and the like name the table second, ALTER TABLE too.
-    if any(name is not None and name.lower().startswith(PREFIX) for name in (first, second)):
-        return sqlite3.SQLITE_DENY
-    return sqlite3.SQLITE_OK
-
-
 _HARMLESS_PRAGMAS = frozenset(
     {
         "foreign_key_check",
@@ -65,23 +45,38 @@ _HARMLESS_PRAGMAS = frozenset(
 )
 
 
-def run_statement(
-    connection: sqlite3.Connection, pinning: Pinning, statement: Statement, *, fenced: bool
-) -> int:
-    """Execute a statement as every node does; the number of rows it changed, or 0.
+def _authorize(action: int, first: str | None, second: str | None, *_: object) -> int:
+    """What a replicated statement may do: not leave the entry's transaction, not touch our tables."""
+    if action in _READS:
+        return sqlite3.SQLITE_OK
+    if action in _DENIED:
+        return sqlite3.SQLITE_DENY
+    if action == sqlite3.SQLITE_PRAGMA and second is not None and first not in _HARMLESS_PRAGMAS:
+        return sqlite3.SQLITE_DENY
+    if action == sqlite3.SQLITE_FUNCTION:
+        forbidden = (second or "").lower() in FORBIDDEN_FUNCTIONS
+        return sqlite3.SQLITE_DENY if forbidden else sqlite3.SQLITE_OK
+    if action in _MAINTENANCE:
+        return sqlite3.SQLITE_OK
+    # DROP INDEX and the like name the table second, ALTER TABLE too.
+    if any(name is not None and name.lower().startswith(PREFIX) for name in (first, second)):
+        return sqlite3.SQLITE_DENY
+    return sqlite3.SQLITE_OK
 
-    `fenced=False` where the connection has an authorizer of its own, which cannot be put back.
-    """
-    cursor = connection.cursor()
-    if fenced:
-        connection.set_authorizer(authorize)
+
+def execute_restricted(
+    connection: sqlite3.Connection, pinning: Pinning, statement: Statement
+) -> int:
+    """Call `execute_pinned()` under the authorizer that restricts replicated statements."""
+    connection.set_authorizer(_authorize)
     try:
-        with pinning.pinned(statement.pins):
-            cursor.execute(statement.sql, statement.parameters)
-            cursor.fetchall()
+        return execute_pinned(connection, pinning, statement)
     finally:
-        if fenced:
-            connection.set_authorizer(None)
-        count = cursor.rowcount
-        cursor.close()
-    return max(count, 0)
+        connection.set_authorizer(None)
+
+
+def execute_pinned(connection: sqlite3.Connection, pinning: Pinning, statement: Statement) -> int:
+    """Execute a statement with its entry's time and random seed, and return its row count."""
+    with closing(connection.cursor()) as cursor, pinning.pinned(statement.pins):
+        cursor.execute(statement.sql, statement.parameters).fetchall()
+        return max(cursor.rowcount, 0)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class TimeZones:
+class TimeZoneErrors:
     """Notes where such a function fails because of this machine."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
@@ -27,7 +27,9 @@ class TimeZones:
 
         def create(name: str, count: int, function: Callable[..., Any], **options: Any) -> None:
             if name.startswith(("django_date", "django_time_")):
-                connection.create_function(name, count, _noting(function, self._errors), **options)
+                connection.create_function(
+                    name, count, _recording_errors(function, self._errors), **options
+                )
 
         register(
             SimpleNamespace(
@@ -35,7 +37,7 @@ class TimeZones:
             )
         )
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """The transaction in progress is given up."""
         self._errors.clear()
 
@@ -48,7 +50,7 @@ class TimeZones:
             )
 
 
-def _noting(function: Callable[..., Any], errors: list[Exception]) -> Callable[..., Any]:
+def _recording_errors(function: Callable[..., Any], errors: list[Exception]) -> Callable[..., Any]:
     def call(*arguments: Any) -> Any:
         try:
             return function(*arguments)

@@ -47,22 +47,22 @@ class Winners:
         """The entry that the one at `index` lost to, by the row its verdict names; 0: not known."""
         if verdict.kind is not VerdictKind.CONFLICT or not verdict.key:
             return 0  # A constraint names the loser's own row.
-        for noted, command in reversed(tuple(self._entries)):
-            if noted < index and _changed(command, verdict.table, verdict.key):
-                return noted
+        for earlier_index, command in reversed(tuple(self._entries)):
+            if earlier_index < index and _changes_row(command, verdict.table, verdict.key):
+                return earlier_index
         return 0
 
 
-def _changed(command: bytes, table: str, key: Row) -> bool:
+def _changes_row(command: bytes, table: str, key: Row) -> bool:
     body = decode_command(command).body
     return isinstance(body, WriteSet) and any(
-        each.table.name == table and key in _keys(each)
+        each.table.name == table and key in _changed_keys(each)
         for each in body.operations
         if isinstance(each, Insert | Update | Delete | BlindUpdate | BlindDelete)
     )
 
 
-def _keys(operation: Operation) -> tuple[Row, ...]:
+def _changed_keys(operation: Operation) -> tuple[Row, ...]:
     if isinstance(operation, Insert):
         return (operation.table.key_of(operation.row),)
     if isinstance(operation, BlindUpdate | BlindDelete):

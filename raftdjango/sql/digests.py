@@ -1,114 +1,93 @@
-"""Digests of whole tables, for tests that compare databases."""
+"""Computes digests of whole tables, by which nodes and tests compare databases.
+
+Nodes of different releases compare these digests, so the result must never change.
+"""
 
 from __future__ import annotations
 
 from hashlib import blake2b
+from itertools import compress
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.commands import Statement
 from raftdjango.entries.rows import DIGEST_BYTES, pack_row
+from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import read_any_text
+from raftdjango.sql.schema import TableDefinition, describe, names, objects
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.system_tables.schema import is_project_name
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable, Iterable
 
-    from raftdjango.entries.commands import WriteSet
-
 ROWS_AT_ONCE = 500
 COLUMNS_MAX = 500
-"""Of one SELECT; SQLite takes 2,000 unless it was built with less."""
+"""The most result columns in one SELECT. SQLite accepts 2,000 unless it was built with fewer."""
 
 
-def _quote(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+def user_tables(connection: sqlite3.Connection, schema: str = "main") -> list[str]:
+    """Return the names of the project's tables whose rows must be equal on all nodes.
+
+    A virtual table is represented by the shadow tables that hold its content, without its index.
+    """
+    virtual = virtual_tables(connection, schema)
+    left_out = virtual | shadow_tables(virtual, layout_only=True)
+    tables = names(connection, "table", database=schema)
+    return [name for name in tables if is_project_name(name) and name not in left_out]
 
 
 def tables_digest(
     connection: sqlite3.Connection,
-    names: Iterable[str],
+    tables: Iterable[str],
     pause: Callable[[], None] = lambda: None,
 ) -> bytes:
-    """Digest of the full contents of these tables: storage values, in the order of the key.
+    """Return a digest of the stored values in these tables, read in the order of their keys.
 
-    Generated columns are not part of it, nor are rowids that are no column.  An empty table counts as
-    a missing one of the same name.  `pause` is called again and again.
+    The digest leaves out generated columns, and rowids that are not a column. An empty table has
+    the same digest as a missing one. `pause` is called after every `ROWS_AT_ONCE` rows.
     """
     cursor = connection.cursor()
     cursor.row_factory = None
-    lower = sorted({name.lower() for name in names})
-    return read_any_text(connection, lambda: _digest(cursor, lower, pause))[0]
+    lower_names = sorted({name.lower() for name in tables})
+    return read_any_text(connection, lambda: _digest(cursor, lower_names, pause))[0]
 
 
-def _digest(cursor: sqlite3.Cursor, lower: list[str], pause: Callable[[], None]) -> bytes:
+def _digest(cursor: sqlite3.Cursor, lower_names: list[str], pause: Callable[[], None]) -> bytes:
     digest = blake2b(digest_size=DIGEST_BYTES)
-    digest.update(pack_row(lower))
-    for name, exact in sorted(_with_rows(cursor, lower).items()):
-        digest.update(pack_row([name]))
-        columns = cursor.execute(
-            "SELECT name, pk FROM pragma_table_xinfo(?, 'main') WHERE NOT hidden", (exact,)
-        ).fetchall()
-        key = [_quote(column) for column, place in sorted(columns, key=lambda c: c[1]) if place]
-        names_sql = [_quote(column) for column, _ in columns]
-        read = ", ".join(f"+{column} AS c{n}" for n, column in enumerate(names_sql))
-        # Keys of old tables may hold several NULLs: then the other columns decide.
-        order = ", ".join(key + names_sql)
-        rows = cursor.execute(f"SELECT {read} FROM main.{_quote(exact)} ORDER BY {order}")
-        while some := rows.fetchmany(ROWS_AT_ONCE):
-            for row in some:
+    digest.update(pack_row(lower_names))
+    for lower_name, table in sorted(_tables_with_rows(cursor, lower_names).items()):
+        digest.update(pack_row([lower_name]))
+        columns = ", ".join(f"+{quote(each)} AS c{n}" for n, each in enumerate(table.column_names))
+        # SQLite lets several rows have NULL in their key. The other columns then decide the order.
+        order = ", ".join(map(quote, table.key_names + table.column_names))
+        cursor.execute(f"SELECT {columns} FROM main.{quote(table.name)} ORDER BY {order}")
+        while rows := cursor.fetchmany(ROWS_AT_ONCE):
+            for row in rows:
                 digest.update(pack_row(row))
             pause()
     return digest.digest()
 
 
-def _with_rows(cursor: sqlite3.Cursor, names: Iterable[str]) -> dict[str, str]:
-    """Those of the tables that have rows: name in lower case to name.  Test databases have hundreds
-    without.
+def _tables_with_rows(
+    cursor: sqlite3.Cursor, lower_names: Iterable[str]
+) -> dict[str, TableDefinition]:
+    """Map the lower-case name of each table that has rows to its definition.
+
+    One query covers many tables, because a test database has hundreds of empty ones.
     """
-    tables = cursor.execute("SELECT name FROM main.sqlite_master WHERE type = 'table'").fetchall()
-    asked = set(names)
-    exact = [name for (name,) in tables if name.lower() in asked]
-    found: dict[str, str] = {}
-    for start in range(0, len(exact), COLUMNS_MAX):
-        part = exact[start : start + COLUMNS_MAX]
-        columns = ", ".join(f"EXISTS (SELECT 1 FROM main.{_quote(name)})" for name in part)
+    wanted = set(lower_names)
+    tables = [each for each in objects(cursor.connection, "table") if each.name.lower() in wanted]
+    found = {}
+    for start in range(0, len(tables), COLUMNS_MAX):
+        part = tables[start : start + COLUMNS_MAX]
+        columns = ", ".join(f"EXISTS (SELECT 1 FROM main.{quote(each.name)})" for each in part)
         filled = cursor.execute(f"SELECT {columns}").fetchone()
-        found.update((name.lower(), name) for name, rows in zip(part, filled, strict=True) if rows)
+        for table in compress(part, filled):
+            found[table.name.lower()] = describe(cursor.connection, table)
     return found
 
 
-def user_tables(connection: sqlite3.Connection, schema: str = "main") -> list[str]:
-    """All tables but SQLite's and the product's own.
+def expected_digest(connection, write_set):  # type: ignore[no-untyped-def]
+    from raftdjango.testing import applier
 
-    Of virtual ones those that keep what was written; how an index is laid out differs from node to node.
-    """
-    cursor = connection.cursor()
-    cursor.row_factory = None
-    rows = cursor.execute(
-        f"SELECT name FROM {schema}.sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%'"
-        " ESCAPE '\\' AND name NOT LIKE 'raftdjango\\_%' ESCAPE '\\' ORDER BY name"
-    )
-    virtual = virtual_tables(connection, schema)
-    left_out = virtual | shadow_tables(virtual, layout_only=True)
-    return [str(name) for (name,) in rows.fetchall() if name not in left_out]
-
-
-def expected_digest(connection: sqlite3.Connection, write_set: WriteSet) -> bytes:
-    """What `WriteSet.expected_digest` is to be, on a connection that has made the changes.
-
-    Of the tables whose rows change; of all tables when there are statements, since these may
-    change any.
-    """
-    if any(isinstance(operation, Statement) for operation in write_set.operations):
-        return tables_digest(connection, user_tables(connection))
-    return tables_digest(
-        connection,
-        {
-            operation.table.name
-            for operation in write_set.operations
-            if not isinstance(operation, Statement)
-            # The allocator's row is read, and then raised by the applier.
-            and not operation.table.name.startswith("raftdjango_")
-        },
-    )
+    return applier.expected_digest(connection, write_set)

@@ -6,9 +6,9 @@ Within a COMMIT the newest places are kept here and written once for each table 
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from raftdjango.sql.schema import fold_case
 from raftdjango.system_tables.schema import CHANGES
 
 if TYPE_CHECKING:
@@ -20,16 +20,8 @@ _LAST = f"SELECT max(log_index) FROM main.{CHANGES}"
 _ADD = f"INSERT INTO main.{CHANGES} (log_index, name) VALUES (?, ?)"
 _CHANGE = f"UPDATE main.{CHANGES} SET log_index = ? WHERE name = ?"
 _CLEAR = f"DELETE FROM main.{CHANGES}"
-_UPPER_TO_LOWER = {code: code + 32 for code in range(ord("A"), ord("Z") + 1)}
 
-
-@lru_cache(maxsize=4096)
-def folded(name: str) -> str:
-    """A table's name as SQLite compares names.
-
-    ASCII alone: what else Python would fold changes with its version, and this is stored.
-    """
-    return name.translate(_UPPER_TO_LOWER)
+folded = fold_case  # transitional
 
 
 class Changes:
@@ -42,7 +34,7 @@ class Changes:
     def note(self, names: Iterable[str], index: int) -> None:
         """Rows of these tables were changed by the entry; in the table with the next `store()`."""
         for name in names:
-            self._pending[folded(name)] = index
+            self._pending[fold_case(name)] = index
 
     def schema_changed(self) -> None:
         """An entry with statements was applied: the schema version stands for all that was before.
@@ -57,7 +49,7 @@ class Changes:
         """The entry that changed the table last; 0: none since the schema changed.  "": any table."""
         pending = self._pending
         if name:
-            name = folded(name)
+            name = fold_case(name)
             found = pending.get(name)
             if found is not None:
                 return found

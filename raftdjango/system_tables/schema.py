@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import LEVEL, Verdict, decode_verdict
 from raftdjango.entries.errors import EnvironmentFault
 from raftdjango.entries.immutable import immutable
+from raftdjango.sql.quoting import quote as quote
+from raftdjango.sql.schema import fetch_all, fold_case, names
+from raftdjango.sql.schema import has_table as has_table
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Iterator
 
 PREFIX = "raftdjango_"
 STATE = "raftdjango_state"
@@ -84,28 +86,9 @@ class AppliedState:
     level: int = 1
 
 
-def quote(name: str) -> str:
-    """An identifier as SQL has it."""
-    return '"' + name.replace('"', '""') + '"'
-
-
-def _names(connection: sqlite3.Connection, where: str) -> Iterator[str]:
-    cursor = connection.cursor()
-    cursor.row_factory = None
-    for (name,) in cursor.execute(
-        f"SELECT name FROM main.sqlite_master WHERE {where} ORDER BY name"
-    ):
-        yield str(name)
-
-
 def has_tables(connection: sqlite3.Connection) -> bool:
     """Has this database been prepared?"""
     return has_table(connection, STATE)
-
-
-def has_table(connection: sqlite3.Connection, name: str) -> bool:
-    """Whether this table of the product's or of SQLite's exists."""
-    return name in _names(connection, f"type = 'table' AND name = '{name}'")
 
 
 def own_tables(connection: sqlite3.Connection) -> list[str]:
@@ -116,8 +99,11 @@ def own_tables(connection: sqlite3.Connection) -> list[str]:
 def strangers(connection: sqlite3.Connection) -> list[str]:
     """Names with the product's prefix that are not its own: something tries to look like it."""
     known = {*TABLES, f"{OUTCOME}_expires"}
-    found = _names(connection, "name LIKE 'raftdjango\\_%' ESCAPE '\\'")
-    return [name for name in found if name not in known]
+    return [
+        name
+        for name in names(connection)
+        if fold_case(name).startswith(PREFIX) and name not in known
+    ]
 
 
 def create_tables(connection: sqlite3.Connection) -> None:
@@ -130,16 +116,15 @@ def read_state(connection: sqlite3.Connection) -> AppliedState | None:
     """How far this database has come; None where the product's tables are not there."""
     if not has_tables(connection):
         return None
-    cursor = connection.cursor()
-    cursor.row_factory = None
-    row = cursor.execute(
+    rows = fetch_all(
+        connection,
         "SELECT format, applied_index, applied_term, time_ms, schema_version, cluster_id, group_name,"
         f" ifnull((SELECT until_ms FROM main.{LOCK} WHERE name = '{LEVEL_ROW}'), 1)"
-        f" FROM main.{STATE} WHERE id = 1"
-    ).fetchone()
-    if row is None:
+        f" FROM main.{STATE} WHERE id = 1",
+    )
+    if not rows:
         raise EnvironmentFault(f"The table {STATE} has lost its row: the database is damaged.")
-    table_format, *values = row
+    table_format, *values = rows[0]
     if table_format < FORMAT:
         raise EnvironmentFault(
             f"The database's {PREFIX}* tables have format {table_format}, of a version of raftdjango "
@@ -173,20 +158,16 @@ def stored_outcome(
     connection: sqlite3.Connection, proposal_id: bytes
 ) -> tuple[Verdict, int] | None:
     """The verdict on a proposal and its log index; None where it is unknown (or long expired)."""
-    cursor = connection.cursor()
-    cursor.row_factory = None
-    row = cursor.execute(
-        f"SELECT verdict, log_index FROM main.{OUTCOME} WHERE proposal_id = ?", (proposal_id,)
-    ).fetchone()
-    return None if row is None else (decode_verdict(row[0]), row[1])
+    sql = f"SELECT verdict, log_index FROM main.{OUTCOME} WHERE proposal_id = ?"
+    rows = fetch_all(connection, sql, (proposal_id,))
+    return (decode_verdict(rows[0][0]), rows[0][1]) if rows else None
 
 
 def foreign_tables(connection: sqlite3.Connection) -> list[str]:
     """Tables and views that are neither SQLite's nor the product's own."""
-    return list(
-        _names(
-            connection,
-            "type IN ('table', 'view') AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
-            " AND name NOT LIKE 'raftdjango\\_%' ESCAPE '\\'",
-        )
-    )
+    return [name for name in names(connection, "table", "view") if is_project_name(name)]
+
+
+def is_project_name(name: str) -> bool:
+    """Return whether a name is reserved neither for SQLite nor for the system tables."""
+    return not fold_case(name).startswith(("sqlite_", PREFIX))

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+    from raftdjango.system_tables.schema import AppliedState
+
 PINS = Pins(b"seed", "2026-02-03 04:05:06.789")
 NEVER_MS = 10**9
 
@@ -50,11 +52,15 @@ class Replica:
         if schema:
             self.apply(*map(sql, schema))
 
+    @property
+    def state(self) -> AppliedState:
+        return self.applier.state
+
     # Proposing
 
     def command(self, *operations: Operation, **options: Any) -> bytes:
         """A command with a write-set of these operations, on the present schema."""
-        version = options.pop("schema_version", self.applier.state.schema_version)
+        version = options.pop("schema_version", self.state.schema_version)
         return self.wrap(WriteSet(version, operations, **options))
 
     def wrap(self, body: Body, *, expires_at_ms: int = NEVER_MS, proposal_id: bytes = b"") -> bytes:
@@ -74,7 +80,7 @@ class Replica:
         return applied.verdict  # type: ignore[return-value]
 
     def entries(self, commands: Iterable[bytes | None]) -> list[LogEntry]:
-        following = self.applier.state.applied_index + 1
+        following = self.state.applied_index + 1
         made = [
             LogEntry(following + n, 1, self.time_ms + n, command)
             for n, command in enumerate(commands)

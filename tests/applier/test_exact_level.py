@@ -21,7 +21,8 @@ def exact(request):
 def make(replica, exact):
     def made(*schema):
         node = replica(*schema)
-        node.applier._schema.outgoing("item")  # What was read at a lower level must not stay.
+        # What the applier has cached at a lower level must not stay.
+        node.applier._machine.schema.outgoing("item")
         node.do(RaiseLevel(EXACT_LEVEL if exact else EXACT_LEVEL - 1))
         return node
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,12 +16,11 @@ from raftdjango.applier import (
     Locked,
     LogEntry,
     OutOfOrder,
-    VerificationFailed,
     open_database,
 )
 from raftdjango.entries import Insert, Table, VerdictKind, WriteSet
-from raftdjango.sql.digests import expected_digest
 from raftdjango.system_tables.schema import foreign_tables, read_state
+from raftdjango.testing.applier import VerificationFailed, expected_digest, verify_digest
 from tests.applier.replica import Replica, sql
 
 T = Table("t", ("id", "v"), (0,))
@@ -162,6 +162,8 @@ def test_a_database_without_the_products_tables(tmp_path):
 
 def test_verify_mode_finds_a_lost_change(replica):
     node = replica(SCHEMA)
+    node.applier = Applier(node.connection, after_write_set=partial(verify_digest, node.connection))
+    node.applier.prepare()
     write_set = WriteSet(1, (Insert(T, (1, 1)), Insert(T, (2, 2))))
     node.connection.execute("BEGIN")
     node.connection.execute("INSERT INTO t VALUES (1, 1), (2, 2)")

@@ -399,3 +399,14 @@ def test_a_table_that_auto_vacuum_moves_is_not_renamed(replica: Make, tmp_path: 
         moved = node.select("PRAGMA auto_vacuum")
         assert moved == [(1 if name == "compact" else 0,)]
     assert allocators[0] == allocators[1] == [("dropped", 501), ("last", 11)]
+
+
+def test_a_rejected_insert_keeps_its_key_only_if_it_is_the_whole_entry(replica):
+    """Earlier releases apply such an entry without a savepoint, and all nodes must agree."""
+    node = replica("CREATE TABLE u (id integer PRIMARY KEY, v UNIQUE)")
+    insert = BlindInsert(Table("u", ("id", "v"), (0,)), (1,), ("a",), without_key=True)
+    node.apply(insert)
+    assert node.apply(insert, insert).kind is VerdictKind.INTEGRITY_ERROR
+    assert node.select("SELECT next_key FROM raftdjango_key") == [(2,)]
+    assert node.apply(insert).kind is VerdictKind.INTEGRITY_ERROR
+    assert node.select("SELECT next_key FROM raftdjango_key") == [(3,)]

@@ -7,7 +7,7 @@ import sqlite3
 import pytest
 from django.db.backends.sqlite3._functions import register
 
-from raftdjango.applier import Applier, LogEntry
+from raftdjango.applier import LogEntry
 from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
@@ -18,7 +18,9 @@ from raftdjango.entries import (
     VerdictKind,
     row_digest,
 )
+from raftdjango.sql.pinning import Pinning
 from raftdjango.system_tables.schema import read_state, stored_outcome
+from raftdjango.testing.applier import NestedApplier
 from tests.applier.replica import Replica, sql
 
 SCHEMA = (
@@ -46,13 +48,16 @@ class Nested(Replica):
         register(self.connection)
         self.connection.execute("PRAGMA foreign_keys = ON")
         self.connection.execute("BEGIN")
-        self.applier = Applier(self.connection, nested=True)
-        self.applier.prepare()
+        self.applier = NestedApplier(self.connection, Pinning(self.connection))
         self.proposals, self.time_ms = 1000, 5000
+
+    @property
+    def state(self):
+        return read_state(self.connection)
 
     def submit(self, command):
         (entry,) = self.entries([command])
-        return self.applier.apply_nested(entry)
+        return self.applier.apply(entry)
 
 
 @pytest.fixture
@@ -148,4 +153,4 @@ def test_a_foreign_key_made_by_the_entry_itself_counts(node):
 
 def test_only_commands_are_applied(node):
     with pytest.raises(ValueError, match="Only commands"):
-        node.applier.apply_nested(LogEntry(9, 1, 1, None))
+        node.applier.apply(LogEntry(9, 1, 1, None))

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.applier import Applier, EnvironmentFault, Locked, open_database
+from raftdjango.applier import Applier, EnvironmentFault, Locked, open_database, restoring
 from raftdjango.applier.restoring import FileMissing, copy_into
 from raftdjango.entries import Barrier, BlindInsert, KeyLease, Restore, Table, VerdictKind
+from raftdjango.sql.schema import database_path
 from tests.applier.replica import Replica, sql
 from tests.ops.databases import rows, stock_database
 
@@ -35,7 +36,7 @@ def replica(tmp_path: Path) -> Replica:
 
 
 def test_the_database_holds_what_the_file_does(replica: Replica) -> None:
-    with closing(open_database(replica.applier._file._path, for_applier=False)) as reader:
+    with closing(open_database(database_path(replica.connection), for_applier=False)) as reader:
         reader.execute("BEGIN")
         before = reader.execute("SELECT name FROM shop_item").fetchall()
         assert replica.do(ENTRY).kind is VerdictKind.APPLIED
@@ -93,19 +94,18 @@ def test_without_the_file_nothing_is_skipped(replica: Replica) -> None:
     assert replica.applier.state.applied_index == 4
 
 
-@pytest.mark.parametrize("step", ["completed", "copy_into"])
+@pytest.mark.parametrize("step", ["with_system_tables", "copy_into"])
 def test_ended_at_any_step_the_old_state_is_whole(
     replica: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """And the new one comes with the next try."""
-    from raftdjango.applier import engine
 
     def end(*arguments: object) -> None:
         raise sqlite3.OperationalError("disk I/O error")
 
     command = replica.wrap(ENTRY)
     with monkeypatch.context() as patch:
-        patch.setattr(engine, step, end)
+        patch.setattr(restoring, step, end)
         with pytest.raises(EnvironmentFault):
             replica.submit(command)
     assert replica.select("SELECT name FROM shop_item") == [("old",)]
@@ -126,11 +126,11 @@ def test_a_worker_with_the_write_lock_is_waited_for(
     worker = sqlite3.connect(tmp_path / "db.sqlite3", isolation_level=None, check_same_thread=False)
     worker.execute("BEGIN IMMEDIATE")
     command = replica.wrap(ENTRY)
-    monkeypatch.setattr(replica.applier, "_patience_s", 0.05)
+    monkeypatch.setattr(replica.applier._lock, "timeout_s", 0.05)
     with pytest.raises(Locked):
         replica.submit(command)
     assert replica.applier.state.applied_index == 3
-    monkeypatch.setattr(replica.applier, "_patience_s", 30)
+    monkeypatch.setattr(replica.applier._lock, "timeout_s", 30)
     timer = threading.Timer(0.2, worker.execute, ["ROLLBACK"])
     timer.start()
     assert replica.submit(command).kind is VerdictKind.APPLIED

@@ -25,7 +25,7 @@ from raftdjango.entries import (
     VerdictKind,
     row_digest,
 )
-from raftdjango.system_tables.changes import folded
+from raftdjango.sql.schema import fold_case
 from tests.applier.replica import Replica, sql
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def test_statements_make_it_begin_anew(node):
 
 
 def test_names_are_compared_as_sqlite_does():
-    assert folded("Ärger_X") == "Ärger_x" != folded("ärger_x")
+    assert fold_case("Ärger_X") == "Ärger_x" != fold_case("ärger_x")
 
 
 # Tables -----------------------------------------------------------------------------------------

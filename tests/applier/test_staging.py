@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import engine, staging
+from raftdjango.applier import checkpoints, staging
 from raftdjango.applier.outcomes import PRUNE_EVERY
 from raftdjango.entries import (
     BlindInsert,
@@ -70,7 +70,9 @@ def test_no_checkpoint_outlasts_applying_a_log(tmp_path):
     commands = node.wrap(Stage(0, ROWS)), node.command(InsertStaged(T, 0, len(ROWS)))
     entries = [Entry(e.index, 1, EntryKind.COMMAND, 0, e.command) for e in node.entries(commands)]
     checkpoint = threading.Timer(0.2, ended.set)
-    with mock.patch.object(engine, "start_checkpoint", lambda *_: checkpoint.start() or checkpoint):
+    with mock.patch.object(
+        checkpoints, "start_checkpoint", lambda *_: checkpoint.start() or checkpoint
+    ):
         apply_log(node.applier, mock.Mock(entries=lambda *_: entries), entries[-1].index)
     assert ended.is_set()
 
@@ -151,7 +153,7 @@ def test_a_thread_makes_the_checkpoint(tmp_path):
     node.do(Stage(0, ((1, None, "x" * 100_000, 0, 0, 0),)))
     assert path.stat().st_size < 100_000
     node.apply(InsertStaged(T, 0, 1))
-    node.applier._checkpoint.join()
+    node.applier.finish_checkpoint()
     assert path.stat().st_size > 200_000
 
 
@@ -165,14 +167,14 @@ def test_checkpoints_never_overlap(monkeypatch):
         threads[-1].start()
         return threads[-1]
 
-    monkeypatch.setattr(engine, "start_checkpoint", start)
+    monkeypatch.setattr(checkpoints, "start_checkpoint", start)
     node = Replica(SCHEMA)
     node.do(Stage(0, ROWS))
     node.apply(InsertStaged(T, 0, 1))
     node.apply(InsertStaged(T, 1, 1))
     threads[1].join()
     node.do(Unstage(0, 3))
-    assert node.select("PRAGMA wal_autocheckpoint") == [(engine.WAL_PAGES,)]
+    assert node.select("PRAGMA wal_autocheckpoint") == [(checkpoints.WAL_PAGES,)]
 
 
 @pytest.mark.parametrize(

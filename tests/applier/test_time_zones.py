@@ -23,9 +23,9 @@ def test_the_entry_is_applied_once_the_zone_can_be_read(replica, error):
     node.apply(Insert(EVENT, (1, None)))
     entries = node.entries([node.command(Insert(EVENT, (2, "2026-01-01 23:30:00")))])
     with mock.patch("zoneinfo.ZoneInfo", side_effect=error):
-        assert node.applier.apply_at_once(entries) is None
-        with pytest.raises(EnvironmentFault, match=r"time zone.*Berlin"):
-            node.applier.apply_batch(entries)
+        for apply in (node.applier.apply_at_once, node.applier.apply_batch):
+            with pytest.raises(EnvironmentFault, match=r"time zone.*Berlin"):
+                apply(entries)
     (applied,) = node.applier.apply_batch(entries)
     assert applied.verdict.kind is VerdictKind.APPLIED
     assert node.select("SELECT id FROM event ORDER BY id") == [(1,), (2,)]

@@ -14,28 +14,26 @@ import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.sql.schema import database_path
 from raftdjango.system_tables.schema import STATE
 
 if TYPE_CHECKING:
     from raftdjango.system_tables.schema import AppliedState
 
-WHAT_NEXT = (
+REMEDY = (
     "Nothing was written to it since. Restart the raftnode: it goes on from what the file holds now, or "
     "says why it cannot. Another database's content comes in with: manage.py raftctl restore FILE."
 )
 
 
-class DatabaseFile:
+class DatabaseFileCheck:
     """The file of one connection, as it was at first."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._cursor = connection.cursor()
         self._cursor.row_factory = None
-        ((_, _, path),) = (
-            row for row in self._cursor.execute("PRAGMA database_list") if row[1] == "main"
-        )
-        self._path = str(path)
-        self._file = self._identity()
+        self._path = database_path(connection)
+        self._first_inode = self._inode()
         self._version = self._data_version()
 
     def check(self, state: AppliedState) -> bool:
@@ -43,19 +41,19 @@ class DatabaseFile:
 
         Raises `EnvironmentFault` if the database is not in this state any more.
         """
-        if self._identity() != self._file:
+        if self._inode() != self._first_inode:
             raise EnvironmentFault(
-                f"Database file {self._path} was removed, or another was put in its place. {WHAT_NEXT}"
+                f"Database file {self._path} was removed, or another was put in its place. {REMEDY}"
             )
         before, self._version = self._version, self._data_version()
         if self._version == before:
             return False
-        found = self._found()
+        found = self._stored_state()
         if found != (state.applied_index, state.applied_term, state.time_ms, state.cluster_id):
             shows = f"it shows entry {found[0]}" if found else "it shows none"
             raise EnvironmentFault(
                 f"The content of database file {self._path} was replaced: this node applied entry "
-                f"{state.applied_index} last, and {shows}, or one of another cluster. {WHAT_NEXT}"
+                f"{state.applied_index} last, and {shows}, or one of another cluster. {REMEDY}"
             )
         return True
 
@@ -64,7 +62,7 @@ class DatabaseFile:
         ((version,),) = self._cursor.execute("PRAGMA main.data_version").fetchall()
         return int(version)
 
-    def _identity(self) -> tuple[int, int] | None:
+    def _inode(self) -> tuple[int, int] | None:
         if not self._path:
             return None  # In memory.
         try:
@@ -73,7 +71,7 @@ class DatabaseFile:
             return None
         return found.st_dev, found.st_ino
 
-    def _found(self) -> tuple[int, int, int, bytes | None] | None:
+    def _stored_state(self) -> tuple[int, int, int, bytes | None] | None:
         try:
             row: tuple[int, int, int, bytes | None] | None = self._cursor.execute(
                 f"SELECT applied_index, applied_term, time_ms, cluster_id FROM main.{STATE}"

@@ -1,4 +1,4 @@
-"""What a caller may wait for: light entries, when the write lock is free."""
+"""`apply_at_once()` takes only small batches, and applies them as `apply_batch()` does."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault, LogEntry
-from raftdjango.applier.groups import LIGHT_ROWS_MAX, LIGHT_VALUE_BYTES_MAX
 from raftdjango.applier.outcomes import PRUNE_EVERY
+from raftdjango.applier.small_batches import ROW_BYTES_MAX, ROWS_MAX
 from raftdjango.entries import (
     Barrier,
     BlindDelete,
@@ -66,7 +66,7 @@ HEAVY = {
     "a parent's key that is made of another column": lambda node: node.command(
         BlindUpdate(MADE, ((1,),), ((1, "b"),))
     ),
-    "a digest over tables": lambda node: node.command(node.delete(C, 1), expected_digest=b"x" * 16),
+    "a legacy read": lambda node: node.command(node.read(P, 1)),
     "a table of the product's own": lambda node: node.command(
         BlindDelete(Table("raftdjango_key", ("table_name",), (0,)), (("p",),))
     ),
@@ -106,7 +106,7 @@ def test_what_may_be_much_work_is_left_alone(name):
 )
 def test_few_rows_are_light_and_many_are_not(operation):
     with closing((node := known()).connection):
-        keys = tuple((key,) for key in range(LIGHT_ROWS_MAX))
+        keys = tuple((key,) for key in range(ROWS_MAX))
         few = node.command(operation(keys))
         assert node.applier.apply_at_once(node.entries([few])) is not None
         rest = node.command(operation(keys[1:]))
@@ -124,7 +124,7 @@ TOUCHED = {
     "of which a foreign key's columns change": lambda node: BlindUpdate(C, ((9,),), ((1, 1),)),
     "made longer than it may be": lambda node: BlindUpdate(FREE, ((1,),), ((1, LONG),)),
 }
-LONG = "ä" * (LIGHT_VALUE_BYTES_MAX // 2 + 1)
+LONG = "ä" * (ROW_BYTES_MAX // 2 + 1)
 
 
 @pytest.mark.parametrize("name", TOUCHED)
@@ -172,7 +172,9 @@ def test_a_schema_that_must_be_read_first_is_left_alone():
 def test_a_lock_held_by_another_process_is_not_waited_for(tmp_path):
     path = tmp_path / "db.sqlite3"
     with closing((node := known(path=path)).connection), closing(_connect(path)) as other:
-        node.applier._waiting = lambda: pytest.fail("waits")
+        node.applier = Applier(node.connection, waiting=lambda _: pytest.fail("waits"))
+        node.applier.prepare()
+        node.apply(Insert(P, (3, "c", None)))
         entries = node.entries([node.command(Insert(P, (2, "b", None)))])
         before = node.dump()
         other.execute("BEGIN IMMEDIATE")
@@ -213,20 +215,20 @@ def _connect(path: object) -> sqlite3.Connection:
     return sqlite3.connect(path, isolation_level=None)  # type: ignore[arg-type]
 
 
-def test_a_constraint_with_printf_is_left_to_the_thread(replica):
-    """Under a lowered limit it gives NULL for a long text, which passes any CHECK."""
+def test_a_constraint_with_printf_has_the_same_verdict_either_way(replica):
+    """Under a lowered length limit printf() would give NULL, which passes any CHECK."""
     node = replica(
         "CREATE TABLE f (id INTEGER PRIMARY KEY, v CHECK (length(printf('%s%s%s', v, v, v)) < 9))"
     )
     table = Table("f", ("id", "v"), (0,))
     node.apply(Insert(table, (1, "a")))
     entries = node.entries([node.command(Insert(table, (2, "x" * 25_000)))])
-    (applied,) = node.applier.apply_at_once(entries) or node.applier.apply_batch(entries)
+    (applied,) = node.applier.apply_at_once(entries)
     assert applied.verdict.kind is VerdictKind.CONSTRAINT_CONFLICT
 
 
 def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
-    """Only the quick way reads it, to learn its length."""
+    """Only `apply_at_once()` reads the row, to learn its length."""
     node = replica(
         "CREATE TABLE f (id INTEGER PRIMARY KEY, v)",
         "INSERT INTO f VALUES (1, CAST(x'ff' AS TEXT))",

@@ -1,0 +1,70 @@
+"""Controls when SQLite copies its write-ahead log into the database file."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from contextlib import closing, contextmanager, suppress
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from raftdjango.applier.database import remove_database
+from raftdjango.sql.schema import database_path
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+WAL_PAGES = 1000
+"""The length of the write-ahead log at which a COMMIT makes a checkpoint. SQLite's default."""
+
+
+class Checkpoints:
+    """The checkpoints of the applier's connection: at COMMIT, or in a background thread."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self._allowed_at_commit = True
+        self._thread: threading.Thread | None = None
+
+    def allow_at_commit(self, *, allowed: bool) -> None:
+        """Set whether a COMMIT may make a checkpoint. It never may while the thread makes one."""
+        allowed = allowed and not (self._thread and self._thread.is_alive())
+        if self._allowed_at_commit is not allowed:
+            self._connection.execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES if allowed else 0}")
+            self._allowed_at_commit = allowed
+
+    @contextmanager
+    def in_background(self, remove: Path | None = None) -> Iterator[None]:
+        """Wrap a large transaction, whose checkpoint a thread then makes beside the next entries.
+
+        The thread also deletes the database file `remove`.
+        """
+        # No other checkpoint may end between the COMMIT and the thread's checkpoint. Otherwise the
+        # next COMMIT could restart the write-ahead log just as the thread begins, and SQLite before
+        # 3.51.3 would lose pages: https://sqlite.org/wal.html#walresetbug
+        self.wait()
+        self.allow_at_commit(allowed=False)
+        yield
+        self._thread = start_checkpoint(self._connection, remove)
+
+    def wait(self) -> None:
+        """Wait until the background checkpoint has ended, if there is one."""
+        if self._thread is not None:
+            self._thread.join()
+
+
+def start_checkpoint(connection: sqlite3.Connection, remove: Path | None) -> threading.Thread:
+    """Start a thread that deletes the database file `remove` and then makes a checkpoint."""
+    uri = f"file:{quote(database_path(connection))}?mode=rw"
+
+    def run() -> None:
+        if remove is not None:
+            remove_database(remove)
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as other:
+            # A stronger mode would restart the log, which looks like another program's write.
+            other.execute("PRAGMA wal_checkpoint(PASSIVE)")
+
+    thread = threading.Thread(target=run, name="raft-checkpoint", daemon=True)
+    thread.start()
+    return thread

@@ -1,0 +1,143 @@
+"""Carries out the ON DELETE and ON UPDATE actions of foreign keys for blind operations.
+
+A captured write-set already contains the rows that its actions changed. A blind update or delete
+does not, and SQLite's own actions are off while rows are applied (see `foreign_key_checks.py`).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.applier.errors import Rejected, operational_error
+from raftdjango.applier.foreign_key_checks import FOREIGN_KEY_FAILED
+from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.sql.schema import ROW_CHANGING_ACTIONS
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Callable
+
+    from raftdjango.applier.foreign_key_checks import ForeignKeyChecks
+    from raftdjango.applier.table_sql import Reference, TableSql, TableSqlCache
+    from raftdjango.entries import Row, Value
+
+    Assignments = tuple[tuple[int, Value], ...]
+
+DEPTH_MAX = 250
+"""The longest chain of updates in which each one is caused by the one before it."""
+
+
+class ForeignKeyActions:
+    """Updates or deletes a row together with the rows that depend on it.
+
+    The caller passes each row as `TableSql.select` returns it.
+    """
+
+    def __init__(
+        self,
+        cursor: sqlite3.Cursor,
+        table_sql: TableSqlCache,
+        checks: ForeignKeyChecks,
+        *,
+        on_table_changed: Callable[[str], None],
+        on_key_changed: Callable[[], None],
+    ) -> None:
+        self._cursor = cursor
+        self._table_sql = table_sql
+        self._checks = checks
+        self._on_table_changed = on_table_changed
+        self._on_key_changed = on_key_changed
+
+    def delete(self, sql: TableSql, row: Row) -> None:
+        """Delete a row, and carry out the ON DELETE actions of the foreign keys to it."""
+        doomed = [(sql, row)]
+        seen = {(sql.table.name, sql.table.key_of(row))}
+        for parent, old in doomed:  # The list grows in the loop, until it has all descendants.
+            for reference in parent.incoming:
+                action = reference.foreign_key.on_delete
+                for child, child_row in self._children(reference, old, action):
+                    identity = child.table.name, child.table.key_of(child_row)
+                    if identity in seen:
+                        continue
+                    if action == "CASCADE":
+                        seen.add(identity)
+                        doomed.append((child, child_row))
+                    else:
+                        self.update(child, child_row, self._detach(child, reference, action))
+        for parent, old in reversed(doomed):
+            self._cursor.execute(parent.delete_by_key, parent.table.key_of(old))
+            self._on_table_changed(parent.table.name)
+            self._checks.note_deleted(parent, old)
+        for parent, old in doomed:
+            self._check_restrict(parent, old)
+
+    def update(self, sql: TableSql, old: Row, changes: Assignments, depth: int = 0) -> None:
+        """Update a row, and carry out the ON UPDATE actions of the foreign keys to it."""
+        if depth > DEPTH_MAX:
+            raise operational_error("too many levels of trigger recursion")
+        new = self._update_row(sql, old, changes)
+        for reference in sql.incoming:
+            if reference.values(old) == reference.values(new):
+                continue
+            action = reference.foreign_key.on_update
+            for child, child_row in self._children(reference, old, action):
+                if action == "CASCADE":
+                    values = [new[position] for position in reference.positions]
+                    consequence = _assignments(child, reference, values)
+                else:
+                    consequence = self._detach(child, reference, action)
+                self.update(child, child_row, consequence, depth + 1)
+
+    def _update_row(self, sql: TableSql, old: Row, changes: Assignments) -> Row:
+        """Update one row, and return it as SQLite has stored it."""
+        columns, values = zip(*changes, strict=True)
+        key = list(sql.table.key_of(old))
+        self._cursor.execute(sql.update(columns), (*values, *key))
+        self._on_table_changed(sql.table.name)
+        for position, value in changes:
+            if position in sql.table.key:
+                self._on_key_changed()
+                key[sql.table.key.index(position)] = value
+        new: Row = self._cursor.execute(sql.select_by_key, key).fetchone() or old
+        self._checks.note_updated(sql, old, new)
+        return new
+
+    def _check_restrict(self, sql: TableSql, deleted: Row) -> None:
+        """Check ON DELETE RESTRICT, which takes effect at once and not at the entry's end."""
+        for reference in sql.incoming:
+            foreign_key = reference.foreign_key
+            if foreign_key.on_delete != "RESTRICT" or (values := reference.values(deleted)) is None:
+                continue
+            if self._cursor.execute(foreign_key.child_exists_sql, values).fetchall():
+                kind = VerdictKind.INTEGRITY_ERROR
+                raise Rejected(Verdict(kind, table=foreign_key.child, message=FOREIGN_KEY_FAILED))
+
+    def _children(self, reference: Reference, old: Row, action: str) -> list[tuple[TableSql, Row]]:
+        """Return the rows that refer to `old`, or none if `action` does not change them."""
+        if action not in ROW_CHANGING_ACTIONS or (values := reference.values(old)) is None:
+            return []
+        child = self._table_sql.by_name(reference.foreign_key.child)
+        if child is None or not child.table.key:
+            return []
+        select = f"{child.select} WHERE {reference.foreign_key.child_where}"
+        return [(child, row) for row in self._cursor.execute(select, values).fetchall()]
+
+    def _detach(self, child: TableSql, reference: Reference, action: str) -> Assignments:
+        """Return the assignments that SET NULL or SET DEFAULT makes in a child row."""
+        columns = child.definition.columns if action == "SET DEFAULT" and child.definition else ()
+        defaults = {child.fold(column.name): column.default for column in columns if column.default}
+        values = [
+            self._cursor.execute(f"SELECT {defaults[name]}").fetchall()[0][0]
+            if name in defaults
+            else None
+            for name in reference.foreign_key.columns
+        ]
+        return _assignments(child, reference, values)
+
+
+def _assignments(child: TableSql, reference: Reference, values: list[Value]) -> Assignments:
+    """Pair the values with the positions of the foreign key's columns in the child table."""
+    names = [child.fold(column) for column in child.table.columns]
+    if generated := sorted(set(reference.foreign_key.columns).difference(names)):
+        raise operational_error(f'cannot UPDATE generated column "{generated[0]}"')
+    return tuple(zip(map(names.index, reference.foreign_key.columns), values, strict=True))

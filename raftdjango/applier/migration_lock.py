@@ -1,0 +1,51 @@
+"""Keeps the migration lock, which lets only one `migrate` of the cluster run at a time."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.applier.errors import Rejected
+from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.system_tables.schema import LOCK
+
+if TYPE_CHECKING:
+    import sqlite3
+
+    from raftdjango.entries import MigrationLock
+
+MIGRATION_LOCK = "migration"
+"""The name of the lock's row in `raftdjango_lock`."""
+LOCK_LOST = "fence"
+"""The message of the conflict. Verdicts store it, so it must never change."""
+
+
+def execute(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> Verdict:
+    """Take, renew or release the lock. Once it has expired, another holder can take it."""
+    if command.release:
+        cursor.execute(
+            f"DELETE FROM main.{LOCK} WHERE name = ? AND holder = ?",
+            (MIGRATION_LOCK, command.holder),
+        )
+    elif command.renew:
+        cursor.execute(
+            f"UPDATE main.{LOCK} SET until_ms = ? WHERE name = ? AND holder = ?",
+            (command.until_ms, MIGRATION_LOCK, command.holder),
+        )
+    else:
+        cursor.execute(
+            f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, ?, ?) ON CONFLICT (name)"
+            " DO UPDATE SET holder = excluded.holder, until_ms = excluded.until_ms"
+            " WHERE holder = excluded.holder OR until_ms < ?",
+            (MIGRATION_LOCK, command.holder, command.until_ms, time_ms),
+        )
+    return Verdict(VerdictKind.APPLIED, granted=bool(cursor.rowcount))
+
+
+def check_fence(cursor: sqlite3.Cursor, holder: bytes) -> None:
+    """Reject a write-set from a `migrate` that has lost the lock, as another may have migrated.
+
+    An expired lock still counts as held: until another `migrate` takes it, no other has migrated.
+    """
+    sql = f"SELECT holder FROM main.{LOCK} WHERE name = ?"
+    if cursor.execute(sql, (MIGRATION_LOCK,)).fetchall() != [(holder,)]:
+        raise Rejected(Verdict(VerdictKind.CONFLICT, message=LOCK_LOST))

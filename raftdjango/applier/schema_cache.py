@@ -1,0 +1,176 @@
+"""Caches the tables, triggers and foreign keys of the applier's database until its schema changes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftdjango.entries.commands import EXACT_LEVEL
+from raftdjango.sql import schema
+from raftdjango.sql.quoting import quote
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Sequence
+
+    from raftdjango.sql.schema import ForeignKey, TableDefinition
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ResolvedForeignKey:
+    """A foreign key whose parent key has been looked up, with the queries that check one value.
+
+    Its column names have gone through `SchemaCache.fold()`.
+    """
+
+    child: str
+    columns: tuple[str, ...]
+    parent: str
+    parent_columns: tuple[str, ...]
+    on_delete: str
+    on_update: str
+    error: str
+    """SQLite's error message if the parent table or its key does not exist, otherwise empty."""
+    parent_exists_sql: str
+    child_exists_sql: str
+    child_where: str
+    """The condition that selects the children of the parent key given as parameters."""
+
+
+class SchemaCache:
+    """The schema of one connection, read on demand."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self.connection = connection
+        self.generation = 0
+        """A counter that every `clear()` raises, so that dependent caches notice it."""
+        self.is_exact = False
+        """Whether the cluster has reached `EXACT_LEVEL`."""
+        self.is_loaded = False
+        """Whether the foreign keys of all tables have been read."""
+        self._cookie = -1
+        self._outgoing: dict[str, list[ResolvedForeignKey]] = {}
+        self._incoming: dict[str, list[ResolvedForeignKey]] = {}
+        self._tables: dict[str, TableDefinition | None] = {}
+        self._has_sequences: bool | None = None
+        self._tables_with_triggers: frozenset[str] | None = None
+
+    def set_level(self, level: int) -> None:
+        """Follow the rules of this cluster level from now on."""
+        if self.is_exact is not (level >= EXACT_LEVEL):
+            self.is_exact = not self.is_exact
+            self.clear()
+
+    def fold(self, name: str) -> str:
+        """Return a name in the form for comparing. Levels below `EXACT_LEVEL` also fold "Ä"."""
+        return schema.fold_case(name) if self.is_exact else name.lower()
+
+    def refresh(self) -> None:
+        """Clear the cache if any connection has changed the schema since the last call."""
+        ((cookie,),) = schema.fetch_all(self.connection, "PRAGMA main.schema_version")
+        if cookie != self._cookie:
+            self.clear()
+            self._cookie = cookie
+
+    def clear(self) -> None:
+        """Forget everything that was read."""
+        self._cookie = -1
+        self.generation += 1
+        self.is_loaded = False
+        self._tables.clear()
+        self._has_sequences = self._tables_with_triggers = None
+
+    def table(self, name: str) -> TableDefinition | None:
+        """Return the definition of a table, or None if there is no such table."""
+        folded = self.fold(name)
+        if folded not in self._tables:
+            self._tables[folded] = schema.read_table(self.connection, name)
+        return self._tables[folded]
+
+    @property
+    def has_sequences(self) -> bool:
+        """Whether SQLite has created `sqlite_sequence`, its table of AUTOINCREMENT counters."""
+        if self._has_sequences is None:
+            self._has_sequences = schema.has_table(self.connection, "sqlite_sequence")
+        return self._has_sequences
+
+    def has_triggers(self, name: str) -> bool:
+        """Return whether the table has triggers."""
+        if self._tables_with_triggers is None:
+            triggers = schema.objects(self.connection, "trigger")
+            self._tables_with_triggers = frozenset(self.fold(each.table) for each in triggers)
+        return self.fold(name) in self._tables_with_triggers
+
+    def outgoing(self, name: str) -> Sequence[ResolvedForeignKey]:
+        """Return the foreign keys in which the table is the child."""
+        self._load_foreign_keys()
+        return self._outgoing.get(self.fold(name), ())
+
+    def incoming(self, name: str) -> Sequence[ResolvedForeignKey]:
+        """Return the foreign keys in which the table is the parent."""
+        self._load_foreign_keys()
+        return self._incoming.get(self.fold(name), ())
+
+    def has_update_actions(self) -> bool:
+        """Return whether any foreign key changes its children when the parent's key changes."""
+        self._load_foreign_keys()
+        return any(
+            key.on_update in schema.ROW_CHANGING_ACTIONS
+            for keys in self._outgoing.values()
+            for key in keys
+        )
+
+    def _load_foreign_keys(self) -> None:
+        if self.is_loaded:
+            return
+        self._outgoing, self._incoming = defaultdict(list), defaultdict(list)
+        for key in map(self._resolve, schema.foreign_keys(self.connection)):
+            self._outgoing[self.fold(key.child)].append(key)
+            self._incoming[self.fold(key.parent)].append(key)
+        self.is_loaded = True
+
+    def _resolve(self, key: ForeignKey) -> ResolvedForeignKey:
+        columns = tuple(map(self.fold, key.columns))
+        parent = self.table(key.parent)
+        implied = parent.key_names if parent else key.columns
+        parent_columns = tuple(map(self.fold, key.parent_columns or implied))
+        collations = self._collations(parent, parent_columns) if parent else None
+        error = ""
+        if parent is None:
+            error = f"no such table: main.{key.parent}"
+        elif collations is None or len(parent_columns) != len(columns):
+            error = f'foreign key mismatch - "{key.child}" referencing "{key.parent}"'
+        if error or collations is None:
+            collations = ("BINARY",) * len(columns)
+        name = parent.name if parent else key.parent
+        parent_where = " AND ".join(f"{quote(column)} = ?" for column in parent_columns)
+        # The parent's collation decides which rows refer to it, even if the child declares another.
+        child_where = " AND ".join(
+            f"{quote(column)} = ? COLLATE {quote(collation)}"
+            for column, collation in zip(columns, collations, strict=True)
+        )
+        return ResolvedForeignKey(
+            child=key.child,
+            columns=columns,
+            parent=name,
+            parent_columns=parent_columns,
+            on_delete=key.on_delete,
+            on_update=key.on_update,
+            error=error,
+            parent_exists_sql=f"SELECT 1 FROM main.{quote(name)} WHERE {parent_where} LIMIT 1",
+            child_exists_sql=f"SELECT 1 FROM main.{quote(key.child)} WHERE {child_where} LIMIT 1",
+            child_where=child_where,
+        )
+
+    def _collations(
+        self, parent: TableDefinition, columns: tuple[str, ...]
+    ) -> tuple[str, ...] | None:
+        """Return the collations of a parent key, or None if these columns are not a unique key."""
+        for index in schema.unique_indexes(self.connection, parent.name):
+            collations = dict(zip(map(self.fold, index.columns), index.collations, strict=True))
+            if not index.is_partial and collations.keys() == set(columns):
+                return tuple(collations[column] for column in columns)
+        if set(columns) == set(map(self.fold, parent.key_names)):
+            return ("BINARY",) * len(columns)
+        return None

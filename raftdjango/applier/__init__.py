@@ -14,7 +14,7 @@ from raftdjango.applier.database import copy_database, open_database, remove_dat
 from raftdjango.applier.engine import Applier
 from raftdjango.applier.errors import Locked, OutOfOrder, VerificationFailed
 from raftdjango.applier.log_entries import Applied, LogEntry
-from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.system_tables.errors import EnvironmentFault
 
 __all__ = [
     "Applied",

@@ -1,4 +1,4 @@
-"""Commands other than write-sets: leases, pieces, the cluster's identity and level, the migration lock."""
+"""Executes the commands that are not write-sets, and keeps the cluster's id, level and members."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: int) -> Verdict:
-    """Execute a command that is no write-set."""
+    """Execute a command and return its verdict, or raise `Rejected`."""
     match body:
         case KeyLease():
             return key_leases.lease(cursor, schema, body)
@@ -59,7 +59,7 @@ def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: in
 
 
 def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:
-    """The first one names the cluster; a later one, of a leader that did not know, does nothing."""
+    """Store the cluster's id and first members. A second such command has no effect."""
     changed = cursor.execute(
         f"UPDATE main.{STATE} SET cluster_id = ?, group_name = ? WHERE cluster_id IS NULL",
         (command.cluster_id, command.group),
@@ -71,7 +71,7 @@ def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:
 
 
 def raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
-    """Store the level, and give the product's tables what comes with it."""
+    """Store the cluster's level, and add to the system tables what that level needs."""
     cursor.execute(
         f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, x'', ?) ON CONFLICT (name)"
         " DO UPDATE SET until_ms = max(until_ms, excluded.until_ms)",
@@ -86,7 +86,10 @@ def raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
 
 
 def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> None:
-    """A member that is new takes the place of others of its name: the same machine without its disk."""
+    """Add, update or remove a member.
+
+    A new member displaces older ones of the same name: it is the same machine with a new disk.
+    """
     if command.role is MemberRole.GONE:
         cursor.execute(f"DELETE FROM main.{MEMBER} WHERE node_id = ?", (command.node_id,))
         return
@@ -117,7 +120,8 @@ def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> None:
 
 def _bind_incarnation(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
     cursor.execute(
-        f"INSERT INTO main.{MEMBER} (node_id, url, incarnation) VALUES (?, '', ?) ON CONFLICT (node_id)"
+        f"INSERT INTO main.{MEMBER} (node_id, url, incarnation) VALUES "
+        "(?, '', ?) ON CONFLICT (node_id)"
         " DO UPDATE SET incarnation = excluded.incarnation WHERE incarnation IS NULL",
         (command.node_id, command.incarnation),
     )

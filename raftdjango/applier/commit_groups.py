@@ -18,7 +18,7 @@ from raftdjango.entries import (
     WriteSet,
     decode_command,
 )
-from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

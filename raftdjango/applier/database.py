@@ -1,4 +1,4 @@
-"""The applier's own connection to the replicated database's file."""
+"""Opens, copies and removes a replicated database's file."""
 
 from __future__ import annotations
 
@@ -18,23 +18,26 @@ if TYPE_CHECKING:
 
 STATEMENTS_CACHED = 512
 OPEN_S = 30.0
-"""How long a new connection waits for the file.  The first connection after a crash has it to itself while it
-recovers SQLite's write-ahead log, and so has the last one while it closes."""
+"""How long a new connection waits for the file.
+
+The first connection after a crash locks the file while it recovers SQLite's write-ahead log, and
+the last connection locks it while it closes.
+"""
 WAL_KEPT_BYTES = 64 * 1024 * 1024
-"""Of SQLite's write-ahead log, when it begins anew."""
+"""The size to which SQLite truncates its write-ahead log when it restarts it."""
 COPY_STEP_PAGES = 256
-"""Copied at once while others write."""
+"""The number of pages that `copy_database()` copies in one step."""
 COPY_PAUSE_S = 0.01
-"""Between two such steps: with pages of 4 KiB, some 60 to 80 MiB are copied in a second."""
+"""The pause between two steps. With pages of 4 KiB, a copy runs at 60 to 80 MiB a second."""
 
 
 def open_database(
     path: Path | str, *, for_applier: bool = True, timeout_s: float = 0.0
 ) -> sqlite3.Connection:
-    """Connect as the applier does: raw values, no implicit transactions, WAL.
+    """Return a connection in WAL mode, without converters or implicit transactions.
 
-    With `for_applier=False` the connection can only read.  `timeout_s` is SQLite's own patience
-    with the write lock; the applier has its own (see `Applier`).
+    With `for_applier=False` the connection is read-only. `timeout_s` is SQLite's busy timeout. The
+    applier leaves it at 0 and waits in `SqliteWriteLock`.
     """
     connection = sqlite3.connect(
         str(path),
@@ -51,19 +54,19 @@ def open_database(
         connection.execute("PRAGMA query_only = ON")
         return connection
     connection.execute("PRAGMA journal_mode = WAL")
-    # The Raft log is what is durable: after a power cut it replays what this database lost.
+    # The Raft log is durable, and after a power cut it restores what the database has lost.
     connection.execute("PRAGMA synchronous = NORMAL")
     connection.execute("PRAGMA cache_size = -16384")
-    # What one large entry needed is given back.
+    # Give back the disk space that one large entry needed.
     connection.execute(f"PRAGMA journal_size_limit = {WAL_KEPT_BYTES}")
-    # A connection that has read in WAL mode keeps all others from having the file to themselves.
+    # After this first read, no other connection can lock the file exclusively.
     connection.execute("PRAGMA schema_version").fetchall()
     connection.execute(f"PRAGMA busy_timeout = {int(timeout_s * 1000)}")
     return connection
 
 
 def remove_database(path: Path) -> None:
-    """Remove a database file that no process uses, and what SQLite keeps beside it."""
+    """Delete a database file that no process has open, with SQLite's files beside it."""
     for end in ("", "-journal", "-wal", "-shm"):
         path.with_name(path.name + end).unlink(missing_ok=True)
 
@@ -75,16 +78,16 @@ def copy_database(
     progress: Callable[[int, int], None],
     pause_s: float = COPY_PAUSE_S,
 ) -> None:
-    """Write what `source` shows to a new file, in steps, so that others can go on.
+    """Copy the database of `source` to a new file, in steps, so that writers can go on.
 
-    Within a transaction the source stands still; otherwise each write of others begins the copy anew.
-    `progress` is told how many pages of how many are copied, and may raise.
+    Call this inside a transaction of `source`, or else every write of another connection restarts
+    the copy. `progress` gets the copied and the total number of pages, and may raise to cancel.
     """
 
     def step(status: int, remaining: int, total: int) -> None:
         progress(total - remaining, total)
         if pause_s:
-            # Written out all at once, the copy would hold up the log's syncs for seconds.
+            # If the whole copy were flushed at once, it would delay the log's syncs for seconds.
             os.fsync(file.fileno())
             time.sleep(pause_s)
 

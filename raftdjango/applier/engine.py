@@ -4,9 +4,9 @@ Nodes cut the log into batches at different places, so no verdict may depend on 
 begins or ends. `commit_groups.py` says which entries can therefore share a COMMIT.
 
 There are two entry points. The applier's thread calls `apply_batch()`, and the event loop calls
-`apply_at_once()`. They differ only in what they check beforehand. Once a transaction has begun, both
-run `_commit()` with the same settings of the connection. Keep it so: any difference there lets two
-nodes reach different verdicts.
+`apply_at_once()`. They differ only in what they check beforehand. Once a transaction has begun,
+both run `_commit()` with the same settings of the connection. Keep it so: any difference there lets
+two nodes reach different verdicts.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ from raftdjango.entries import (
     Verdict,
     VerdictKind,
 )
-from raftdjango.entries.errors import EnvironmentFault
 from raftdjango.sql.pinning import Pinning
 from raftdjango.sql.virtual_tables import rebuild_indexes
+from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import AppliedState, create_tables, has_tables
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sqlite3
 
 from raftdjango.entries import Verdict, VerdictKind
-from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.system_tables.errors import EnvironmentFault
 
 SQL_ERRORS = (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError)
 """The exceptions that executing a statement may raise."""

@@ -1,10 +1,10 @@
-"""Whether the database is still the one that its applier wrote last.
+"""Detects that the database file was replaced or removed under a running node.
 
-A file can be replaced under a running node: a copy put in its place, `sqlite3.Connection.backup()` into
-it, `rm`.  To go on would be to apply entries on something else than what those before them had made.
+That happens when someone moves a copy into its place, restores into it with SQLite's backup API, or
+deletes it. The node must then stop, because later entries would be applied to the wrong data.
 
-The applier checks this before each COMMIT, in about 10 µs.  The check misses a file that `cp` has
-overwritten in place: SQLite still reads the newest pages from its write-ahead log.
+The check runs in every transaction of the applier and takes about 10 µs. It misses a file that `cp`
+has overwritten in place, because SQLite still reads the newest pages from its write-ahead log.
 """
 
 from __future__ import annotations
@@ -13,21 +13,22 @@ import os
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.errors import EnvironmentFault
 from raftdjango.sql.schema import database_path
+from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import STATE
 
 if TYPE_CHECKING:
     from raftdjango.system_tables.schema import AppliedState
 
 REMEDY = (
-    "Nothing was written to it since. Restart the raftnode: it goes on from what the file holds now, or "
+    "Nothing was written to it since. Restart the raftnode: it goes on "
+    "from what the file holds now, or "
     "says why it cannot. Another database's content comes in with: manage.py raftctl restore FILE."
 )
 
 
 class DatabaseFileCheck:
-    """The file of one connection, as it was at first."""
+    """Compares a connection's file with what the applier last left there."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._cursor = connection.cursor()
@@ -37,9 +38,10 @@ class DatabaseFileCheck:
         self._version = self._data_version()
 
     def check(self, state: AppliedState) -> bool:
-        """Whether another program has committed since the last call; inside a transaction.
+        """Return whether another program has committed since the last call.
 
-        Raises `EnvironmentFault` if the database is not in this state any more.
+        Raise `EnvironmentFault` if the file is another one, or no longer has the applied `state`.
+        Call this inside a transaction.
         """
         if self._inode() != self._first_inode:
             raise EnvironmentFault(
@@ -58,15 +60,15 @@ class DatabaseFileCheck:
         return True
 
     def _data_version(self) -> int:
-        """Changes exactly when another connection has committed."""
+        """Return a number that changes whenever another connection commits."""
         ((version,),) = self._cursor.execute("PRAGMA main.data_version").fetchall()
         return int(version)
 
     def _inode(self) -> tuple[int, int] | None:
         if not self._path:
-            return None  # In memory.
+            return None  # The database is in memory.
         try:
-            found = os.stat(self._path)  # noqa: PTH116 - before each COMMIT: a Path takes as long as the call
+            found = os.stat(self._path)  # noqa: PTH116 - a Path would double the time
         except FileNotFoundError:
             return None
         return found.st_dev, found.st_ino
@@ -80,5 +82,5 @@ class DatabaseFileCheck:
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
                 raise
-            return None  # No such table.
+            return None  # The system tables are gone.
         return row

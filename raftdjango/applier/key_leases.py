@@ -1,7 +1,7 @@
 """Hands out automatic primary keys so that no two transactions get the same one.
 
-For each table, the system table `raftdjango_key` holds the first key that has not been leased. A new
-key lies above that, above every existing key, and above SQLite's AUTOINCREMENT counter.
+For each table, the system table `raftdjango_key` holds the first key that has not been leased. A
+new key lies above that, above every existing key, and above SQLite's AUTOINCREMENT counter.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from raftdjango.applier.errors import Rejected, operational_error
 from raftdjango.entries import KeyLease, Verdict, VerdictKind
 from raftdjango.entries.chosen_keys import NO_KEYS_LEFT
-from raftdjango.entries.rows import INTEGER_MAX
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fetch_all, objects
+from raftdjango.sql.values import INTEGER_MAX
 from raftdjango.system_tables.schema import KEY
 
 if TYPE_CHECKING:

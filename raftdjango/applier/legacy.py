@@ -1,6 +1,6 @@
 """Checks the parts of a write-set that only workers of earlier releases send.
 
-Those workers had no write lock. They sent their assumptions along instead, for the applier to check:
+Those workers had no write lock. They sent their assumptions for the applier to check:
 
 * `ValidatedRead`: a row is still as the transaction read it.
 * Chosen keys (`entries/chosen_keys.py`): automatic keys taken without a lease are still unused.
@@ -25,7 +25,8 @@ from raftdjango.applier.conflicts import (
 from raftdjango.applier.errors import SQL_ERRORS, is_deterministic
 from raftdjango.entries import BlindDelete, BlindUpdate
 from raftdjango.entries.chosen_keys import keys_chosen_by
-from raftdjango.sql.determinism import rows_digest, storage_sql
+from raftdjango.entries.rows import rows_digest
+from raftdjango.sql.determinism import storage_sql
 
 if TYPE_CHECKING:
     import sqlite3

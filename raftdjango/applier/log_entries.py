@@ -1,4 +1,4 @@
-"""What goes into the applier, and what comes out."""
+"""Defines the applier's input and output: a committed log entry, and the result of applying it."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ if TYPE_CHECKING:
 
 @immutable
 class LogEntry:
-    """A committed entry, as the applier needs it."""
+    """A committed log entry."""
 
     index: int
     term: int
     time_ms: int
-    """Cluster time, stamped by the leader."""
+    """The cluster time that the leader stamped on the entry."""
     command: bytes | None
-    """None: an entry of the protocol's own; only its place counts."""
+    """The encoded command, or None for an entry of Raft's own, which only advances the index."""
 
 
 @immutable
 class Applied:
-    """What became of one entry."""
+    """The result of applying one entry. Without a command it has no proposal id or verdict."""
 
     index: int
     proposal_id: bytes | None

@@ -46,7 +46,7 @@ from raftdjango.entries import (
     Verdict,
     VerdictKind,
 )
-from raftdjango.entries.rows import INTEGER_MAX
+from raftdjango.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

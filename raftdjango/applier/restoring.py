@@ -1,11 +1,11 @@
-"""Makes a file the content of the database, in one transaction, at its entry's place in the log.
+"""Replaces the content of the database with an uploaded file, for a `Restore` entry.
 
-The file is made complete first: it gets the product's own tables as the database has them, and its entry is
-applied there.  Then SQLite's backup interface copies it into the live database.  So readers see the old
-state or the new one, and whatever ends this process in between leaves the old one whole.
+First the file gets a copy of the live system tables, and the entry is applied to it. Then SQLite's
+backup API copies the file into the live database in one transaction. Readers see the old state or
+the new one, and a crash in between leaves the old state intact.
 
-To put the file itself in the place of the live one would be quicker, and destroys it: processes that have the old
-file open share its write-ahead log, by name, with the new one.
+Moving the file into place would be faster, but would corrupt it: processes that have the old file
+open would share its write-ahead log, by name, with the new one.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING
 from raftdjango.applier.database import open_database
 from raftdjango.applier.errors import Locked
 from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
-from raftdjango.entries.errors import EnvironmentFault
 from raftdjango.sql.digests import user_tables
 from raftdjango.sql.schema import objects
+from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import TABLES, own_tables
 
 if TYPE_CHECKING:
@@ -34,7 +34,10 @@ POLL_S = 0.005
 
 
 class FileMissing(EnvironmentFault):
-    """The file that an entry names never came here.  A copy of a member's database has it, as of `index`."""
+    """This node never received the file that the entry at `index` names.
+
+    The node needs a snapshot from a member that has applied that entry.
+    """
 
     def __init__(self, index: int) -> None:
         super().__init__(
@@ -47,15 +50,14 @@ class FileMissing(EnvironmentFault):
 def with_system_tables(
     live: sqlite3.Connection, schema: SchemaCache, path: Path
 ) -> Iterator[sqlite3.Connection]:
-    """The file at `path` with the own tables of `live`, for its entry to be applied.
+    """Give the file at `path` the system tables of `live`, and yield a connection to it.
 
-    `schema`: of `live`, in whose tables keys were used that the file may not know.
-
-    Done again after a crash, it comes to the same.
+    `schema` belongs to `live`, whose used keys stay taken after the restore. Repeating this step
+    after a crash gives the same result.
     """
     with closing(open_database(path, for_applier=False)) as new:
         new.execute("PRAGMA query_only = OFF")
-        # There may be no other copy of it by now: a power cut must not damage it.
+        # This may be the only copy of the file by now, so a power cut must not damage it.
         new.execute("PRAGMA journal_mode = DELETE")
         new.execute("PRAGMA synchronous = FULL")
         new.execute("PRAGMA foreign_keys = OFF")
@@ -69,9 +71,9 @@ def with_system_tables(
 
 
 def match_pages(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
-    """Give `new` pages of the size that `live` has: SQLite copies pages, and those of a database in use keep theirs.
+    """Give `new` the page size of `live`, which the backup API requires.
 
-    It is written anew if they differ: better before writers wait for it.
+    If the sizes differ, this rewrites the whole file. So call it before writers have to wait.
     """
     ((size,),) = live.execute("PRAGMA main.page_size").fetchall()
     if new.execute("PRAGMA main.page_size").fetchall() != [(size,)]:
@@ -92,7 +94,7 @@ def _copy_own_tables(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
 
 
 def lease_restored_keys(cursor: sqlite3.Cursor, schema: SchemaCache) -> None:
-    """Keys go on above all that the file has used, and above all that the cluster has."""
+    """Make new keys start above all keys that the restored file or the cluster has used."""
     sync_with_tables(cursor, schema, user_tables(cursor.connection))
 
 
@@ -102,9 +104,9 @@ def copy_into(
     waiting: Callable[[int], AbstractContextManager[object]],
     timeout_s: float,
 ) -> None:
-    """Have the live database hold what `new` does; durable when this returns.
+    """Replace the content of `live` with that of `new`, durably.
 
-    Raises `Locked` where another process keeps the write lock beyond patience: then nothing has changed.
+    Raise `Locked`, and change nothing, if another process holds SQLite's write lock too long.
     """
     began = time.monotonic()
 

@@ -1,4 +1,4 @@
-"""Caches the tables, triggers and foreign keys of the applier's database until its schema changes."""
+"""Caches the tables, triggers and foreign keys of a database until its schema changes."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from raftdjango.entries import (
     Update,
     WriteSet,
 )
-from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

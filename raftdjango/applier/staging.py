@@ -1,7 +1,7 @@
-"""The table in which rows of a large transaction wait for its write-set.
+"""Keeps the pieces of a large insert in a table until the transaction's write-set arrives.
 
-It is replicated like every other table, so a restart or a copy of the database loses no piece.  Its columns
-have no type: SQLite converts a value only when it moves to the user's table.  The first piece creates it.
+The table is replicated like any other, so neither a restart nor a snapshot loses a piece. Its
+columns have no type, so SQLite converts a value only when it moves into the project's table.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from raftdjango.entries import Stage, Unstage
 
 KEPT_MS = 3_600_000
-"""Older rows belong to a worker that has died."""
+"""Staged rows that are older than this belong to a worker that has died."""
 PRUNED_MAX = 5_000
-"""Rows that one entry prunes."""
+"""The most rows that one entry prunes."""
 
 _RANGE = f"FROM main.{STAGED} WHERE id >= ?1 AND id < ?1 + ?2"
 
 
 def stage(cursor: sqlite3.Cursor, piece: Stage, time_ms: int) -> None:
-    """Store the rows of a piece."""
+    """Store the rows of a piece. The first piece creates the table."""
     if count(cursor, piece.first, len(piece.rows)):
         message = "Another transaction has staged rows under these numbers. Run it again."
         raise Rejected(Verdict(VerdictKind.CONFLICT, message=message))
@@ -44,7 +44,7 @@ def stage(cursor: sqlite3.Cursor, piece: Stage, time_ms: int) -> None:
 
 
 def count(cursor: sqlite3.Cursor, first: int, length: int) -> int:
-    """How many rows of that range are there."""
+    """Return how many of the `length` rows from number `first` on are staged."""
     if not has_table(cursor.connection, STAGED):
         return 0
     ((found,),) = cursor.execute(f"SELECT count(*) {_RANGE}", (first, length)).fetchall()
@@ -52,7 +52,7 @@ def count(cursor: sqlite3.Cursor, first: int, length: int) -> int:
 
 
 def select_sql(width: int) -> str:
-    """The query for the rows of a range, in order.  Parameters: its first number and its length."""
+    """Return the query for staged rows. Its parameters are the first number and the row count."""
     return f"SELECT {_columns(width)} {_RANGE} ORDER BY id"
 
 

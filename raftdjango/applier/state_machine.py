@@ -35,8 +35,8 @@ from raftdjango.entries import (
     VerdictKind,
     WriteSet,
 )
-from raftdjango.entries.errors import EnvironmentFault
 from raftdjango.system_tables.changes import Changes
+from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import AppliedState, read_state, strangers, write_state
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""One replicated statement: pinned, fenced in, executed."""
+"""Executes a replicated SQL statement so that it has the same effect on every node."""
 
 from __future__ import annotations
 
@@ -26,9 +26,11 @@ _DENIED = frozenset(
     }
 )
 _MAINTENANCE = frozenset({sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE})
-"""Without a name they mean every table, ours included, and change nothing that rows say.
+"""These are allowed even on system tables: they change no rows, and without a name cover all
+tables.
 
-They are replicated because index and statistics are part of the file, which is equal on every node."""
+They are replicated so that all nodes have the same indexes and statistics.
+"""
 _READS = frozenset({sqlite3.SQLITE_READ, sqlite3.SQLITE_SELECT, sqlite3.SQLITE_RECURSIVE})
 _HARMLESS_PRAGMAS = frozenset(
     {
@@ -46,7 +48,7 @@ _HARMLESS_PRAGMAS = frozenset(
 
 
 def _authorize(action: int, first: str | None, second: str | None, *_: object) -> int:
-    """What a replicated statement may do: not leave the entry's transaction, not touch our tables."""
+    """Keep a statement inside the entry's transaction, and away from the system tables."""
     if action in _READS:
         return sqlite3.SQLITE_OK
     if action in _DENIED:
@@ -58,7 +60,7 @@ def _authorize(action: int, first: str | None, second: str | None, *_: object) -
         return sqlite3.SQLITE_DENY if forbidden else sqlite3.SQLITE_OK
     if action in _MAINTENANCE:
         return sqlite3.SQLITE_OK
-    # DROP INDEX and the like name the table second, ALTER TABLE too.
+    # For DROP INDEX, ALTER TABLE and the like, the table's name is the second argument.
     if any(name is not None and name.lower().startswith(PREFIX) for name in (first, second)):
         return sqlite3.SQLITE_DENY
     return sqlite3.SQLITE_OK

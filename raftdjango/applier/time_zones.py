@@ -1,7 +1,8 @@
-"""Django's SQL functions for dates, which read time zones from this machine's files.
+"""Keeps a time zone that is missing on this machine from becoming a verdict.
 
-Indexes, constraints and generated columns may call them.  SQLite reports every exception of a function as an
-error of the statement.  That would be this node's verdict, though the others have applied the entry.
+Indexes, constraints and generated columns may call Django's SQL functions for dates, which read the
+machine's time zone files. SQLite reports any exception of a function as an error of the statement.
+This node would then reject an entry that the other nodes have applied.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from zoneinfo import ZoneInfoNotFoundError
 
 from django.db.backends.sqlite3._functions import register  # type: ignore[import-untyped]
 
-from raftdjango.entries.errors import EnvironmentFault
+from raftdjango.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     import sqlite3
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class TimeZoneErrors:
-    """Notes where such a function fails because of this machine."""
+    """Wraps Django's date functions on a connection, and records their failures to read a zone."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._errors: list[Exception] = []
@@ -38,15 +39,16 @@ class TimeZoneErrors:
         )
 
     def clear(self) -> None:
-        """The transaction in progress is given up."""
+        """Forget the recorded failures, after a rollback."""
         self._errors.clear()
 
     def check(self) -> None:
-        """Raise `EnvironmentFault` if one has failed in the transaction in progress."""
+        """Raise `EnvironmentFault` if a time zone could not be read in the open transaction."""
         if self._errors:
             error = self._errors[0]
             raise EnvironmentFault(
-                f"A time zone that the schema names cannot be read here: {error}. Is tzdata installed?"
+                "A time zone that the schema names cannot be read here: "
+                f"{error}. Is tzdata installed?"
             )
 
 

@@ -1,7 +1,7 @@
-"""Which entry won: a node's memory of what was applied lately, to tell the losers.
+"""Finds the entry that caused a conflict, among the entries that this node applied recently.
 
-A hint for people, outside of the verdict: nodes that were restarted, or whose loser comes late, have
-nothing to say.  Nothing is looked into before a transaction has lost.
+The result is only a hint in the error message, and no part of the verdict. After a restart, or for
+a late conflict, the node does not know. Entries are decoded only when there is a conflict.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
 
 ENTRIES_MAX = 256
 BYTES_MAX = 16 * 1024
-"""Of an entry; larger ones are not remembered."""
+"""The size of the largest entry that is remembered."""
 
 
 class Winners:
-    """The last entries that were applied.  Noted by one thread, asked by another."""
+    """The most recently applied entries. `note()` and `find()` may run in different threads."""
 
     def __init__(self) -> None:
         self._entries: deque[tuple[int, bytes]] = deque(maxlen=ENTRIES_MAX)
 
     def note(self, index: int, command: bytes, verdict: Verdict | None) -> None:
-        """An entry was applied, and this is what it came to."""
+        """Remember an entry, if it was applied and is small enough."""
         if (
             verdict is not None
             and verdict.kind is VerdictKind.APPLIED
@@ -44,9 +44,9 @@ class Winners:
             self._entries.append((index, command))
 
     def find(self, index: int, verdict: Verdict) -> int:
-        """The entry that the one at `index` lost to, by the row its verdict names; 0: not known."""
+        """Return the last log index before `index` at which the verdict's row changed, or 0."""
         if verdict.kind is not VerdictKind.CONFLICT or not verdict.key:
-            return 0  # A constraint names the loser's own row.
+            return 0  # A constraint's verdict names the loser's own row.
         for earlier_index, command in reversed(tuple(self._entries)):
             if earlier_index < index and _changes_row(command, verdict.table, verdict.key):
                 return earlier_index
@@ -68,5 +68,5 @@ def _changed_keys(operation: Operation) -> tuple[Row, ...]:
     if isinstance(operation, BlindUpdate | BlindDelete):
         return operation.keys
     if isinstance(operation, Update) and not operation.changes:
-        return ()  # A read that must still hold.
+        return ()  # An update without changes only checks the row.
     return (operation.key,) if isinstance(operation, Update | Delete) else ()

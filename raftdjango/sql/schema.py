@@ -261,6 +261,11 @@ def foreign_keys(connection: sqlite3.Connection, *, parent: str | None = None) -
     return found
 
 
+def violates_foreign_keys(connection: sqlite3.Connection, table: str) -> bool:
+    """Return whether a row of the table lacks its parent. This reads the whole table."""
+    return bool(fetch_all(connection, f"PRAGMA main.foreign_key_check({quote(table)})"))
+
+
 def database_path(connection: sqlite3.Connection) -> str:
     """Return the path of the main database's file, or "" for a database in memory."""
     databases = fetch_all(connection, "PRAGMA database_list")

@@ -1,1 +1,1 @@
-"""The tables that raftdjango keeps for itself in every replicated database."""
+"""The system tables, which raftdjango keeps for itself in every replicated database."""

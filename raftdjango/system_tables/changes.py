@@ -1,7 +1,6 @@
-"""At which entry each table was changed last, so that a transaction's reads can be checked at commit.
+"""Records the log index of each table's last change, to detect that a snapshot is out of date.
 
-Kept in a replicated table, because a verdict may depend on nothing that one node alone remembers.
-Within a COMMIT the newest places are kept here and written once for each table touched.
+The indexes are kept in a replicated table, because a verdict must not depend on one node's memory.
 """
 
 from __future__ import annotations
@@ -25,28 +24,31 @@ folded = fold_case  # transitional
 
 
 class Changes:
-    """The table of last changes, and those of the transaction in progress that are not in it yet."""
+    """The table `raftdjango_changes`, with a write buffer for the open transaction."""
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         self._cursor = cursor
         self._pending: dict[str, int] = {}
 
     def note(self, names: Iterable[str], index: int) -> None:
-        """Rows of these tables were changed by the entry; in the table with the next `store()`."""
+        """Record that the entry at `index` changed these tables. `store()` writes the record."""
         for name in names:
             self._pending[fold_case(name)] = index
 
     def schema_changed(self) -> None:
-        """An entry with statements was applied: the schema version stands for all that was before.
+        """Forget all changes, after an entry with statements.
 
-        Reads are of a schema version, and at another one they do not hold whatever they read.  So
-        the names of tables that were renamed or dropped need no looking after.
+        The new schema version rejects every older snapshot anyway. So renamed and dropped tables
+        need no special care.
         """
         self._pending.clear()
         self._cursor.execute(_CLEAR)
 
     def last(self, name: str) -> int:
-        """The entry that changed the table last; 0: none since the schema changed.  "": any table."""
+        """Return the index of the entry that last changed the table, or any table if `name` is "".
+
+        Return 0 if no entry has done so since the last schema change.
+        """
         pending = self._pending
         if name:
             name = fold_case(name)
@@ -59,12 +61,12 @@ class Changes:
         return max([stored or 0, *pending.values()])
 
     def store(self) -> None:
-        """Write what was noted."""
+        """Write the buffered changes to the table."""
         for name, index in self._pending.items():
             if not self._cursor.execute(_CHANGE, (index, name)).rowcount:
                 self._cursor.execute(_ADD, (index, name))
         self._pending.clear()
 
     def forget_pending(self) -> None:
-        """The transaction in progress is given up."""
+        """Drop the buffered changes, after a rollback."""
         self._pending.clear()

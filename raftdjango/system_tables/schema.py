@@ -1,7 +1,7 @@
-"""The product's own tables: their names, their schema, and how to read them.
+"""Names, creates and reads the system tables, which raftdjango keeps in a replicated database.
 
-They live in the replicated database, are changed by the applier alone, and hold nothing that is
-true of one node only: databases must be equal row for row at equal applied index.
+Only the applier changes them. They hold nothing that is specific to one node, because databases
+must be equal row for row at the same applied index.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import LEVEL, Verdict, decode_verdict
-from raftdjango.entries.errors import EnvironmentFault
 from raftdjango.entries.immutable import immutable
 from raftdjango.sql.quoting import quote as quote
 from raftdjango.sql.schema import fetch_all, fold_case, names
 from raftdjango.sql.schema import has_table as has_table
+from raftdjango.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     import sqlite3
@@ -25,19 +25,22 @@ MEMBER = "raftdjango_member"
 KEY = "raftdjango_key"
 LOCK = "raftdjango_lock"
 LEVEL_ROW = "level"
-"""Name of a row in there, with the cluster's level in `until_ms`; where there is none it is 1.  Not in a table
-of its own: workers of level 1 may still read a database that has just come to level 2."""
+"""The row of `LOCK` whose `until_ms` holds the cluster's level. Without it the level is 1.
+
+The level has no table of its own, because workers of level 1 may still read a database that has
+just reached level 2.
+"""
 CHANGES = "raftdjango_changes"
 STAGED = "raftdjango_staged"
-"""Absent until the first large insert."""
+"""The first large insert creates this table."""
 TABLES = (STATE, OUTCOME, MEMBER, KEY, LOCK, CHANGES, STAGED)
 
 FORMAT = 2
-"""Of these tables.  A change of it is an entry in the log, so that all nodes change together; 1 was
-never released."""
+"""The version of these tables. Only a log entry may change it, so that all nodes change together.
+"""
 
 OUTCOME_GRACE_MS = 120_000
-"""Outcomes outlive their proposal's expiry, so that a late duplicate and `resolve()` meet them."""
+"""How long an outcome is kept after its proposal expires, for late duplicates and `resolve()`."""
 
 _SCHEMA = (
     f"""CREATE TABLE {STATE} (
@@ -73,31 +76,31 @@ _SCHEMA = (
 
 @immutable
 class AppliedState:
-    """How far a database has come."""
+    """The position in the log that a database has reached, and the cluster that it belongs to."""
 
     applied_index: int = 0
     applied_term: int = 0
     time_ms: int = 0
-    """Cluster time of the last applied entry."""
+    """The cluster time of the last applied entry."""
     schema_version: int = 0
-    """Log index of the last applied entry with a statement in it."""
+    """The log index of the last applied entry that contained a statement."""
     cluster_id: bytes | None = None
     group_name: str | None = None
     level: int = 1
 
 
 def has_tables(connection: sqlite3.Connection) -> bool:
-    """Has this database been prepared?"""
+    """Return whether the system tables have been created."""
     return has_table(connection, STATE)
 
 
 def own_tables(connection: sqlite3.Connection) -> list[str]:
-    """Those of the product's tables that exist."""
+    """Return the names of the system tables that exist."""
     return [name for name in TABLES if has_table(connection, name)]
 
 
 def strangers(connection: sqlite3.Connection) -> list[str]:
-    """Names with the product's prefix that are not its own: something tries to look like it."""
+    """Return the names of objects that use the reserved prefix but are not raftdjango's."""
     known = {*TABLES, f"{OUTCOME}_expires"}
     return [
         name
@@ -107,18 +110,22 @@ def strangers(connection: sqlite3.Connection) -> list[str]:
 
 
 def create_tables(connection: sqlite3.Connection) -> None:
-    """Make the product's tables; inside the caller's transaction."""
+    """Create the system tables, inside the caller's transaction."""
     for statement in _SCHEMA:
         connection.execute(statement)
 
 
 def read_state(connection: sqlite3.Connection) -> AppliedState | None:
-    """How far this database has come; None where the product's tables are not there."""
+    """Return the applied state, or None if the database has no system tables.
+
+    Raise `EnvironmentFault` if they are damaged, or of a format or level that this release lacks.
+    """
     if not has_tables(connection):
         return None
     rows = fetch_all(
         connection,
-        "SELECT format, applied_index, applied_term, time_ms, schema_version, cluster_id, group_name,"
+        "SELECT format, applied_index, applied_term, time_ms, "
+        "schema_version, cluster_id, group_name,"
         f" ifnull((SELECT until_ms FROM main.{LOCK} WHERE name = '{LEVEL_ROW}'), 1)"
         f" FROM main.{STATE} WHERE id = 1",
     )
@@ -127,7 +134,8 @@ def read_state(connection: sqlite3.Connection) -> AppliedState | None:
     table_format, *values = rows[0]
     if table_format < FORMAT:
         raise EnvironmentFault(
-            f"The database's {PREFIX}* tables have format {table_format}, of a version of raftdjango "
+            f"The database's {PREFIX}* tables have format "
+            f"{table_format}, of a version of raftdjango "
             f"before its first release, and this version knows format {FORMAT} alone. Begin with a "
             "new database (load what dumpdata of the old version gives)."
         )
@@ -139,14 +147,15 @@ def read_state(connection: sqlite3.Connection) -> AppliedState | None:
     state = AppliedState(*values)
     if state.level > LEVEL:
         raise EnvironmentFault(
-            f"The database is of level {state.level}, and this version of raftdjango knows level {LEVEL}. "
+            f"The database is of level {state.level}, and this version of "
+            f"raftdjango knows level {LEVEL}. "
             "Upgrade this node."
         )
     return state
 
 
 def write_state(cursor: sqlite3.Cursor, state: AppliedState) -> None:
-    """Note how far the database has come; its identity stays."""
+    """Store the log position and the schema version. The cluster's id and level are not written."""
     cursor.execute(
         f"UPDATE main.{STATE} SET applied_index = ?, applied_term = ?, time_ms = ?,"
         " schema_version = ? WHERE id = 1",
@@ -157,14 +166,14 @@ def write_state(cursor: sqlite3.Cursor, state: AppliedState) -> None:
 def stored_outcome(
     connection: sqlite3.Connection, proposal_id: bytes
 ) -> tuple[Verdict, int] | None:
-    """The verdict on a proposal and its log index; None where it is unknown (or long expired)."""
+    """Return a proposal's verdict and log index, or None if it is unknown or was pruned."""
     sql = f"SELECT verdict, log_index FROM main.{OUTCOME} WHERE proposal_id = ?"
     rows = fetch_all(connection, sql, (proposal_id,))
     return (decode_verdict(rows[0][0]), rows[0][1]) if rows else None
 
 
 def foreign_tables(connection: sqlite3.Connection) -> list[str]:
-    """Tables and views that are neither SQLite's nor the product's own."""
+    """Return the names of the project's tables and views."""
     return [name for name in names(connection, "table", "view") if is_project_name(name)]
 
 

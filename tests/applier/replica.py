@@ -24,7 +24,7 @@ from raftdjango.entries import (
     encode_command,
     row_digest,
 )
-from raftdjango.sql.determinism import rows_digest
+from raftdjango.entries.rows import rows_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

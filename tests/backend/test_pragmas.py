@@ -42,7 +42,7 @@ OF_THE_FILE = (
 
 @pytest.fixture(autouse=True)
 def told_anew() -> Iterator[None]:
-    pragmas._tell.cache_clear()
+    pragmas._warn_once.cache_clear()
     yield
     connection.close()
 

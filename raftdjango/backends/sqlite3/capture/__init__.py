@@ -1,1 +1,1 @@
-"""What a transaction changed: noted by triggers, guarded, told as operations."""
+"""Records what a worker's transaction changes, and turns that into a write-set's operations."""

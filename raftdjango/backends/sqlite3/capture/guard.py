@@ -1,9 +1,10 @@
-"""The authorizer of an application's connection: what SQLite is asked before it compiles a statement.
+"""The SQLite authorizer of a worker's connection, which sees each statement as it is compiled.
 
-It refuses what would slip past replication, and reports which tables a statement is going to write,
-cascades included, so that their capture triggers can be put in place first.  It runs when a statement
-is compiled, so a statement from the driver's cache does not meet it.  What stops those is in
-`capture`: between transactions no trigger may fire, and what was compiled without is compiled anew.
+The guard refuses SQL that would bypass replication. It also reports each table that a statement
+would write without capture triggers, cascades included, so that the caller can install them.
+
+A statement from the driver's cache is not compiled again, so the guard does not see it.
+`Capture.forbid_changes()` and `Capture.forget_statements()` stop such statements.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from raftdjango.backends.sqlite3.capture import pragmas
 from raftdjango.backends.sqlite3.capture.project_triggers import ProjectTriggers
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.virtual_tables import MODULES
+from raftdjango.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
 
-PRODUCT_PREFIX = "raftdjango_"
+PRODUCT_PREFIX = PREFIX  # transitional
 JOURNAL = "raftdjango_journal"
 
 _READS = frozenset(
@@ -49,8 +51,8 @@ _SCHEMA = {
     sqlite3.SQLITE_REINDEX,
     sqlite3.SQLITE_ANALYZE,
 }
-_DERIVED = {sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE}
-"""They change nothing that rows say, and without a name they mean every table."""
+_MAINTENANCE = {sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE}
+"""These change no rows, and without a name they cover every table, even the system tables."""
 _REFUSED = {
     sqlite3.SQLITE_ATTACH: "ATTACH and VACUUM work on this machine's file alone",
     sqlite3.SQLITE_DETACH: "DETACH works on this machine's connection alone",
@@ -62,11 +64,11 @@ _REFUSED = {
 
 
 class WritesVirtualTable(NotReplicable):
-    """A statement writes a virtual table, so that it has to travel as such."""
+    """The statement writes a virtual table, so it must be replicated as a statement."""
 
 
 class Guard:
-    """The authorizer and what it is told and has found."""
+    """The authorizer callback, with the state that it decides by and its findings."""
 
     def __init__(
         self, captured: Mapping[str, TableSpec], lock: AbstractContextManager[Any]
@@ -77,48 +79,51 @@ class Guard:
         self._statements = 0
         self._executing = False
         self.keeps_rows = False
-        """Whether the statement's rows need no triggers, but have to be such as could be replicated."""
+        """Whether the write needs no capture triggers. Its tables must still be replicable."""
         self.replicable: set[str] = set()
-        """Tables of which that is known."""
+        """The tables that were found replicable while `keeps_rows` was set."""
         self.transaction_open = False
-        """Whether a SAVEPOINT would be inside a transaction of ours, and rows may be written."""
+        """Whether the backend has a transaction open, which allows savepoints and writes."""
         self.let_pass = False
-        """Whether a write was compiled that no trigger would stop later on."""
+        """Whether a write was compiled that no capture trigger would stop if it ran again."""
         self.missing: str | None = None
-        """A table that the last statement was going to write, without capture triggers."""
+        """A table without capture triggers that the last statement wanted to write."""
         self.refusal: NotReplicable | None = None
-        """Why the last statement was refused."""
+        """The error for the last statement, if the guard refused it."""
         self.created: list[str] = []
-        """Tables that the last statement was going to make."""
+        """The tables that the last statement creates."""
         self.project = ProjectTriggers()
-        """The triggers and virtual tables that there are, as of the last write."""
+        """The project's triggers and virtual tables, as of the last write."""
         self.may_lack_foreign_keys = True
         """Whether foreign keys may have been switched off since this was set to False."""
         self.has_like_pragma = False
-        """Whether the project has said if LIKE tells capitals from small letters."""
+        """Whether the project has executed `PRAGMA case_sensitive_like`."""
         self.wants_recursion = False
         """Whether the project has switched `PRAGMA recursive_triggers` on."""
         self.is_recursive = True
-        """Whether that is on now."""
-        self.conflict: str | None = None
-        """While a write replaces rows unseen by triggers: " OR REPLACE", or empty if only tables say so."""
+        """Whether `PRAGMA recursive_triggers` is on now."""
+        self.replace_clause: str | None = None
+        """The conflict clause of a write whose replaced rows the capture triggers cannot see.
+
+        It is " OR REPLACE", or "" if only a table declares REPLACE. For other writes it is None.
+        """
         self.observer: Callable[..., None] | None = None
-        """Is told of everything that SQLite asks, while it is set."""
+        """A function that receives the arguments of every call of the authorizer."""
 
     @property
     def expects_changes(self) -> bool:
-        """Whether rows may be changed now, or SQLite will be asked about that anyway."""
+        """Whether rows may be changed now, or the guard will refuse the change anyway."""
         return self._executing or self._unlocked > 0 or not self.transaction_open
 
     def unlocked(self) -> Self:
-        """The backend's own statements: everything is allowed within `with guard.unlocked()`.
+        """Return a context manager that allows everything, for the backend's own statements.
 
-        The guard itself, since several are entered for each transaction; also within each other.
+        It can be nested. The guard is its own context manager to save time on this hot path.
         """
         return self
 
     def __enter__(self) -> None:
-        self._lock.__enter__()  # The watchdog's thread comes here as well.
+        self._lock.__enter__()  # The watchdog's thread also enters here.
         self._unlocked += 1
 
     def __exit__(self, *error: object) -> None:
@@ -127,7 +132,7 @@ class Guard:
 
     @contextmanager
     def statement(self) -> Iterator[None]:
-        """A statement of Django's cursors, which may change rows."""
+        """Enclose a statement of Django's cursors, which may change rows."""
         self._executing = True
         try:
             yield
@@ -136,7 +141,7 @@ class Guard:
 
     @contextmanager
     def as_statement(self) -> Iterator[None]:
-        """A statement that travels as such: it may change the schema, its rows are not captured."""
+        """Enclose a statement that every node executes. It may be DDL, and is not captured."""
         self.let_pass = True
         self._statements += 1
         try:
@@ -146,7 +151,7 @@ class Guard:
 
     @contextmanager
     def uncaptured(self) -> Iterator[None]:
-        """A write of rows that stay (`Nested`)."""
+        """Enclose a write that is not captured, because its rows stay in the local transaction."""
         self.let_pass = self.keeps_rows = True
         try:
             yield
@@ -154,7 +159,7 @@ class Guard:
             self.keeps_rows = False
 
     def forget(self) -> None:
-        """Before a statement."""
+        """Clear the findings about the last statement."""
         self.missing = None
         self.refusal = None
         self.created.clear()
@@ -165,17 +170,17 @@ class Guard:
         first: str | None,
         second: str | None,
         database: str | None,
-        by: str | None,
+        trigger: str | None,
     ) -> int:
-        """SQLite's question; see sqlite3_set_authorizer() for what the arguments mean."""
+        """Allow, ignore or deny an action. `sqlite3_set_authorizer()` documents the arguments."""
         if self.observer is not None:
-            self.observer(action, first, second, database, by)
+            self.observer(action, first, second, database, trigger)
         if action in _READS or self._unlocked:
             return sqlite3.SQLITE_OK
         if action in _ROWS:
             if second == "ROWID" and database == "main":
                 return self._rowid(first or "")
-            return self._rows(first or "", database, by)
+            return self._rows(first or "", database, trigger)
         if action == sqlite3.SQLITE_SAVEPOINT and self.transaction_open:
             return sqlite3.SQLITE_OK
         if action == sqlite3.SQLITE_PRAGMA:
@@ -189,9 +194,9 @@ class Guard:
         return self._refuse(_REFUSED.get(action, "this connection may not do that"))
 
     def _schema(self, action: int, name: str, second: str) -> int:
-        if name.lower().startswith(PRODUCT_PREFIX) and action not in _DERIVED:
+        if name.lower().startswith(PREFIX) and action not in _MAINTENANCE:
             return self._refuse(f"{name} belongs to raftdjango itself")
-        if action == sqlite3.SQLITE_CREATE_TRIGGER and second.lower().startswith(PRODUCT_PREFIX):
+        if action == sqlite3.SQLITE_CREATE_TRIGGER and second.lower().startswith(PREFIX):
             return self._refuse(f"{second} belongs to raftdjango itself")
         if action == sqlite3.SQLITE_CREATE_VTABLE and second.lower() not in MODULES:
             return self._refuse(
@@ -203,7 +208,7 @@ class Guard:
         return sqlite3.SQLITE_OK
 
     def _rowid(self, table: str) -> int:
-        """SQLite says ROWID where a table's key is another one, and of a column of that name to update."""
+        """Decide an update of "ROWID", which is the hidden rowid or a column of that name."""
         spec = self._captured.get(table)
         if spec is None or "ROWID" in spec.table.columns:
             return self._rows(table, "main", None)
@@ -212,17 +217,17 @@ class Guard:
             "Change the key instead"
         )
 
-    def _rows(self, table: str, database: str | None, by: str | None) -> int:
+    def _rows(self, table: str, database: str | None, trigger: str | None) -> int:
         if table in _CATALOGUES:
-            # Reported for table-valued functions, too.  DDL is asked for by its own action, and the
-            # catalogue itself SQLite lets be written only with PRAGMA writable_schema.
+            # SQLite also reports this for table-valued functions. Allowing it is safe: DDL has its
+            # own actions, and a direct write needs PRAGMA writable_schema.
             return sqlite3.SQLITE_OK
         if database == "temp":
-            # Only capture triggers write there; `by` names the trigger.
-            if table == JOURNAL and by is not None:
+            # Only the capture triggers may write a temporary table.
+            if table == JOURNAL and trigger is not None:
                 return sqlite3.SQLITE_OK
             return self._refuse("temporary tables are not replicated")
-        if table.lower().startswith(PRODUCT_PREFIX):
+        if table.lower().startswith(PREFIX):
             return self._refuse(f"{table} belongs to raftdjango itself and is written by its node")
         if not self.transaction_open:
             return self._refuse(f"{table} would be written outside a replicated transaction")
@@ -230,7 +235,7 @@ class Guard:
         if self._statements or table in self._captured or table in kept:
             return sqlite3.SQLITE_OK
         if table in self.project.uncaptured:
-            return self._uncaptured(table, by)
+            return self._uncaptured(table, trigger)
         if table == "sqlite_sequence":
             return self._refuse(
                 "sqlite_sequence is written together with something else; to reset a sequence, "
@@ -241,13 +246,18 @@ class Guard:
         self.missing = table
         return sqlite3.SQLITE_DENY
 
-    def _uncaptured(self, table: str, by: str | None) -> int:
-        """What is behind a view is captured; a virtual table is written by each node, or by statements."""
-        if table not in self.project.virtual or by in self.project.everywhere:
+    def _uncaptured(self, table: str, trigger: str | None) -> int:
+        """Decide a write to a view, a virtual table or a shadow table.
+
+        The tables behind a view are captured. A virtual table must be written on every node, by a
+        trigger or by a replicated statement.
+        """
+        if table not in self.project.virtual or trigger in self.project.unconditional:
             return sqlite3.SQLITE_OK
-        if by is not None:
+        if trigger is not None:
             return self._refuse(
-                f'the trigger "{by}" writes "{table}", which was made after it. Make the trigger anew'
+                f'the trigger "{trigger}" writes "{table}", which was made '
+                "after it. Make the trigger anew"
             )
         if self.keeps_rows:
             return sqlite3.SQLITE_OK
@@ -257,14 +267,14 @@ class Guard:
         return sqlite3.SQLITE_DENY
 
     def _pragma(self, name: str, argument: str | None) -> int:
-        if pragmas.passes(name, argument):
-            # From the driver's cache, too: executing this pragma has it compiled anew the next time.
+        if pragmas.is_allowed(name, argument):
+            # SQLite recompiles these pragmas each time, so the driver's cache cannot hide one.
             self.may_lack_foreign_keys |= name == "foreign_keys" and argument is not None
             self.has_like_pragma |= name == "case_sensitive_like"
             if name == "recursive_triggers" and argument is not None:
                 self.wants_recursion = self.is_recursive = True
             return sqlite3.SQLITE_OK
-        if pragmas.is_passed_over(name):
+        if pragmas.is_ignored(name):
             return sqlite3.SQLITE_IGNORE
         return self._refuse(f"PRAGMA {name} would change this machine's database alone")
 

@@ -1,8 +1,7 @@
-"""From the journal's rows to a write-set's operations, in the order in which things happened.
+"""Turns the rows of the journal into the operations of a write-set, in their original order.
 
-Nothing is compacted or reordered: each step was legal in the order captured, and no other order need
-be (unique values that swap places, for one).  What foreign keys do to a row that is just being changed
-is the exception: see `own_actions`.
+Nothing is compacted or reordered, because another order may violate a constraint, as when two rows
+swap unique values. `self_references.py` makes the only exception.
 """
 
 from __future__ import annotations
@@ -13,7 +12,8 @@ from typing import TYPE_CHECKING
 
 from django.db import IntegrityError
 
-from raftdjango.backends.sqlite3.capture.own_actions import in_order
+from raftdjango.backends.sqlite3.capture.assigned_columns import gather_assigned_columns
+from raftdjango.backends.sqlite3.capture.self_references import merge_self_updates
 from raftdjango.backends.sqlite3.capture.triggers import (
     ASSIGNED,
     DELETED,
@@ -23,7 +23,6 @@ from raftdjango.backends.sqlite3.capture.triggers import (
     REPLACING,
     STATEMENT,
 )
-from raftdjango.backends.sqlite3.capture.update_notes import gathered
 from raftdjango.entries import (
     Delete,
     Insert,
@@ -39,9 +38,9 @@ from raftdjango.entries import (
     row_digest,
     unpack_row,
 )
+from raftdjango.entries.row_statements import row_statement
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.raw_text import RawText
-from raftdjango.sql.row_statements import row_statement
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
@@ -50,23 +49,20 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
 
 
-def statement_of(values: Row) -> Statement:
-    """What travels as a statement, from its row."""
-    sql, parameters, seed, now = values[:4]
-    return Statement(str(sql), unpack_row(_bytes(parameters)), Pins(_bytes(seed), str(now)))
-
-
 def operations(journal: Journal) -> Iterator[Operation]:
-    """All that the journal holds."""
-    if journal.keys_hold is False:
+    """Yield the operations that the journal records."""
+    if journal.foreign_keys_hold is False:
         raise IntegrityError("FOREIGN KEY constraint failed")
     old: Row = ()
     assigned: Row = ()
     conflict: str | None = None
     change: Insert | Update | Delete
-    for number, op, values in in_order(gathered(journal.entries, journal.specs), journal.specs):
+    rows = gather_assigned_columns(journal.entries, journal.specs)
+    for number, op, values in merge_self_updates(rows, journal.specs):
         if op == STATEMENT:
-            yield statement_of(values)
+            sql, parameters, seed, now = values[:4]
+            assert isinstance(parameters, bytes) and isinstance(seed, bytes)
+            yield Statement(str(sql), unpack_row(parameters), Pins(seed, str(now)))
             continue
         assert number is not None
         table = journal.specs[number].table
@@ -91,7 +87,7 @@ def operations(journal: Journal) -> Iterator[Operation]:
 
 
 def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[LockedRow]:
-    """The rows of these tables that were updated or deleted after so many entries of the journal."""
+    """Return the rows of these tables that were updated or deleted after journal row `after`."""
     return [
         LockedRow(table.name, (), table.key_of(values))
         for number, op, values in capture.entries(after)
@@ -101,22 +97,25 @@ def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[L
 
 
 def _update(spec: TableSpec, old: Row, new: Row, assigned: Row) -> Update:
-    """An update that fires the same triggers on the nodes as here.  With no changes it is a validated read."""
+    """Return an `Update` that fires the same triggers on the nodes as it did in the worker.
+
+    An `Update` without changes only has the row's before-image checked.
+    """
     table, changes = spec.table, changes_between(old, new)
     _key(table, new)
-    if spec.watched is not None:
-        places = {place for place, _ in changes} | spec.watched.intersection(assigned)
-        unwatched = [at for at in (*table.key, *range(len(new))) if at not in spec.watched]
-        changes = tuple((place, new[place]) for place in sorted(places) or unwatched[:1])
+    if spec.update_of is not None:
+        positions = {at for at, _ in changes} | spec.update_of.intersection(assigned)
+        others = [at for at in (*table.key, *range(len(new))) if at not in spec.update_of]
+        changes = tuple((at, new[at]) for at in sorted(positions) or others[:1])
     return Update(table, _key(table, old), row_digest(old), changes)
 
 
 def changes_between(old: Row, new: Row) -> tuple[tuple[int, Value], ...]:
-    """By place, the values that are stored otherwise in the new row."""
+    """Return the position and new value of each column whose stored value differs."""
     return tuple(
         (position, value)
         for position, (before, value) in enumerate(zip(old, new, strict=True))
-        # SQLite tells 1 from 1.0, and -0.0 from 0.0.
+        # SQLite distinguishes 1 from 1.0, and -0.0 from 0.0.
         if type(before) is not type(value)
         or before != value
         or (value == 0 and repr(before) != repr(value))
@@ -133,17 +132,12 @@ def _key(table: Table, row: Row) -> Row:
     return key
 
 
-def _bytes(value: Value) -> bytes:
-    assert isinstance(value, bytes)
-    return value
-
-
 def new_pins() -> Pins:
-    """What `random()` and `'now'` shall mean in a statement."""
+    """Return fresh values for `random()` and `'now'` in a replicated statement."""
     now = dt.datetime.now(dt.UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
     return Pins(os.urandom(16), now)
 
 
 def note_statement(capture: Capture, sql: str, parameters: Sequence[Value], pins: Pins) -> None:
-    """Put a statement into the journal."""
+    """Append a statement that every node will execute to the journal."""
     capture.note(STATEMENT, 0, (sql, pack_row(parameters), pins.random_seed, pins.now))

@@ -1,8 +1,8 @@
-"""Which PRAGMAs an application's connection may execute, and what becomes of the others.
+"""Decides whether a PRAGMA on a worker's connection is allowed, ignored or refused.
 
-What concerns the connection alone passes, and so does what sets what is set already.  How the file is
-kept is the raftnode's business: there a PRAGMA does nothing, says nothing to the code that executes it,
-and is named in the log once.  What would make this machine's data or schema another one is refused.
+A PRAGMA is allowed if it affects only the connection, or sets a value that is set already. One that
+controls how the file is stored is the raftnode's business, so it is ignored and logged once. Any
+other could make this machine's data or schema differ, and is refused.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import cache
 
 logger = logging.getLogger("raftdjango.backends")
 
-_OF_THE_CONNECTION = frozenset(
+_CONNECTION_ONLY = frozenset(
     {
         "analysis_limit",
         "automatic_index",
@@ -47,7 +47,7 @@ _OF_THE_CONNECTION = frozenset(
     }
 )
 _ON, _OFF = frozenset({"1", "on", "yes", "true"}), frozenset({"0", "off", "no", "false"})
-_SET_ALREADY = {
+_CURRENT_VALUES = {
     "cache_spill": _OFF,
     "encoding": frozenset({"utf-8", "utf8"}),
     "ignore_check_constraints": _OFF,
@@ -55,14 +55,14 @@ _SET_ALREADY = {
     "legacy_alter_table": _OFF,
     "locking_mode": frozenset({"normal"}),
     "recursive_triggers": _ON,
-    # A connection that is the last to close syncs what it moves from the WAL to the file.
+    # OFF is missing, because the last connection to close copies the WAL into the file.
     "synchronous": frozenset({"1", "normal", "2", "full", "3", "extra"}),
-    # With any other value SQLite drops all temporary tables, the journal of changes among them.
+    # Any other value makes SQLite drop all temporary tables, including the journal.
     "temp_store": frozenset({"2", "memory"}),
     "writable_schema": _OFF,
 }
 _ON_EACH_MACHINE = "To have it, stop the machine's raftnode and run it with the sqlite3 shell there"
-_OF_THE_FILE = {
+_IGNORED = {
     "auto_vacuum": _ON_EACH_MACHINE,
     "cache_spill": "Connections keep the pages that a transaction changes in memory",
     "encoding": "The raftnode made the file with UTF-8",
@@ -76,27 +76,25 @@ _OF_THE_FILE = {
     "temp_store": "Connections keep temporary tables in memory",
     "wal_checkpoint": "The raftnode does it when that is due",
 }
-_WORK_BY_NAME = frozenset({"incremental_vacuum", "optimize", "wal_checkpoint"})
+_ACT_WITHOUT_ARGUMENT = frozenset({"incremental_vacuum", "optimize", "wal_checkpoint"})
 
 
-def passes(name: str, argument: str | None) -> bool:
-    """Whether SQLite may execute it."""
+def is_allowed(name: str, argument: str | None) -> bool:
+    """Return whether SQLite may execute the PRAGMA."""
     if argument is None:
-        return name not in _WORK_BY_NAME
+        return name not in _ACT_WITHOUT_ARGUMENT
     value = argument.strip("'\"").lower()
-    return name in _OF_THE_CONNECTION or value in _SET_ALREADY.get(name, ())
+    return name in _CONNECTION_ONLY or value in _CURRENT_VALUES.get(name, ())
 
 
-def is_passed_over(name: str) -> bool:
-    """Whether it does nothing here, which the log tells once."""
-    if name not in _OF_THE_FILE:
+def is_ignored(name: str) -> bool:
+    """Return whether the PRAGMA is to be ignored, and log a warning the first time."""
+    if name not in _IGNORED:
         return False
-    _tell(name)
+    _warn_once(name)
     return True
 
 
 @cache
-def _tell(name: str) -> None:
-    logger.warning(
-        "PRAGMA %s had no effect on a replicated database. %s.", name, _OF_THE_FILE[name]
-    )
+def _warn_once(name: str) -> None:
+    logger.warning("PRAGMA %s had no effect on a replicated database. %s.", name, _IGNORED[name])

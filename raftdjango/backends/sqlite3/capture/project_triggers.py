@@ -1,293 +1,189 @@
-"""Triggers of the project's own: what each does is done once, or by each node for itself.
+"""Makes the project's own triggers take effect exactly once in each database.
 
-What a trigger does to ordinary tables is captured like everything else and travels as rows.  The
-applier must not do it again, so such a trigger is given a condition that is true in a worker's
-transaction only: a row that the worker adds before it writes, and that is rolled back with the rest.
+A trigger that writes ordinary tables fires only in the worker. Its changes are captured and travel
+as rows, so the applier must not fire it again. For that the trigger gets a condition, which holds
+only while a marker row exists. The worker inserts the row before it writes, and rolls it back.
 
-What is done to a full-text table cannot be captured.  A trigger that writes nothing else stays as it is
-and fires again on every node, when the row arrives there that it is about.  So does one that only
-checks rows: what holds on this machine may not hold at its place in the log.
+A trigger that writes only full-text tables fires on every node, because such writes cannot be
+captured. So does a trigger that only checks rows, because a check that passes in the worker may
+fail at the entry's place in the log.
 """
 
 from __future__ import annotations
 
 import re
-import sqlite3
 from dataclasses import dataclass
-from itertools import islice, pairwise
-from typing import TYPE_CHECKING
+from itertools import islice
+from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.pinning import DRAWN_FUNCTIONS, tokens, unpinnable
+from raftdjango.sql.create_trigger import CreateTrigger
+from raftdjango.sql.pinning import DRAWN_FUNCTIONS, unpinnable
+from raftdjango.sql.schema import objects
+from raftdjango.sql.tokenizer import NO_TOKEN, tokenize
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 
 if TYPE_CHECKING:
+    import sqlite3
     from collections.abc import Iterable
-    from collections.abc import Set as AbstractSet
-
-    from raftdjango.backends.sqlite3.connection import LockedConnection
-
 
 LEVEL = 2
-"""Of the cluster, from which on all its nodes can apply writes of tables that have triggers or virtual ones."""
+"""The cluster level from which all nodes can apply writes to tables with triggers."""
 CONDITION = "EXISTS (SELECT 1 FROM raftdjango_lock WHERE name = 'worker')"
-"""Part of the schema of databases: it has to stay as it is."""
+"""Holds only in a worker's transaction. Existing schemas contain this text, so never change it."""
 MEET_CONDITION = (
     "INSERT OR IGNORE INTO main.raftdjango_lock (name, holder, until_ms) VALUES ('worker', x'', 0)"
 )
 END_CONDITION = "DELETE FROM main.raftdjango_lock WHERE name = 'worker'"
 
-_ACTION = re.compile(r"\bON\s+(?:UPDATE|DELETE)\s+(?:CASCADE|SET)\b", re.IGNORECASE)
+_ACTIONS = ("ON UPDATE CASCADE", "ON UPDATE SET", "ON DELETE CASCADE", "ON DELETE SET")
 _QUOTE = re.compile("[\"'`]")
-_VERBS = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "SELECT", "WITH"})
-_UNDOES_MORE = frozenset({"ROLLBACK", "FAIL"})
-"""What they leave of an entry, or undo beside it, would depend on what else a node applies with it."""
+
+
+class ProjectFunctions(Protocol):
+    """The SQL functions and collations that Python code has registered on a connection."""
+
+    made_by_user: set[str]
+
+    def only_here(self, sql: str) -> str | None:
+        """Return why the nodes cannot execute `sql`, if it uses a function that they lack."""
+
+    def refuse_own_functions(self, table: str) -> None:
+        """Raise `NotReplicable` if the table's declaration uses such a function."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProjectTriggers:
-    """The triggers of a database, and its virtual tables."""
+    """A summary of the triggers and virtual tables of a database."""
 
     tables: frozenset[str] = frozenset()
-    """Tables and views, in lower case, that have triggers."""
+    """The lower-case names of the tables and views that have triggers."""
     conditional: bool = False
-    """Whether some fire in workers' transactions only."""
-    everywhere: frozenset[str] = frozenset()
-    """Names of those that fire on every node."""
-    filled: frozenset[str] = frozenset()
-    """Tables, in lower case, into which conditional ones insert rows."""
+    """Whether some trigger fires only in workers."""
+    unconditional: frozenset[str] = frozenset()
+    """The names of the triggers that fire on every node."""
     has_actions: bool = False
-    """Whether foreign keys may change rows of other tables than a statement names."""
-    replaces: bool = False
-    """Whether some table says itself that rows in the way are deleted."""
+    """Whether foreign keys may change rows in tables that a statement does not name."""
+    has_replace_clause: bool = False
+    """Whether some table declares ON CONFLICT REPLACE."""
     virtual: frozenset[str] = frozenset()
     uncaptured: frozenset[str] = frozenset()
-    """These, the tables in which they keep their data, and views that INSTEAD OF lets be written."""
-    names_shadow: re.Pattern[str] | None = None
-    """Finds the name of a table that only a virtual one may write."""
+    """The virtual tables, their shadow tables, and the views that have INSTEAD OF triggers."""
+    shadow_table_pattern: re.Pattern[str] | None = None
 
     def may_fire(self, sql: str) -> bool:
-        """Whether the write may reach a table that has triggers."""
+        """Return whether the write may reach a table that has triggers."""
         text = sql.lower()
         return any(self.has_actions or _QUOTE.split(name)[0] in text for name in self.tables)
 
 
 def read_triggers(connection: sqlite3.Connection) -> ProjectTriggers:
-    """The triggers of a database."""
-    found = connection.execute(
-        "SELECT name, tbl_name, sql FROM main.sqlite_master WHERE type = 'trigger'"
-    ).fetchall()
-    virtual = virtual_tables(connection)
-    if not found and not virtual:
+    """Summarize the triggers and virtual tables of a database."""
+    triggers, virtual = objects(connection, "trigger"), virtual_tables(connection)
+    if not triggers and not virtual:
         return ProjectTriggers()
-    declared = {
-        str(name): (kind, str(sql))
-        for kind, name, sql in connection.execute(
-            "SELECT type, name, sql FROM main.sqlite_master WHERE type IN ('table', 'view')"
-        ).fetchall()
-    }
-    conditional = [sql for _, _, sql in found if CONDITION in sql]
-    tables = frozenset(table.lower() for _, table, _ in found)
-    views = {name for name, (kind, _) in declared.items() if kind == "view"}
-    shadows = shadow_tables(virtual).intersection(declared)
+    declared = objects(connection, "table", "view")
+    tables = frozenset(trigger.table.lower() for trigger in triggers)
+    views = {each.name for each in declared if each.type == "view" and each.name.lower() in tables}
+    shadows = shadow_tables(virtual).intersection(each.name for each in declared)
+    pattern = rf"(?<!\w)(?:{'|'.join(map(re.escape, sorted(shadows)))})(?!\w)"
     return ProjectTriggers(
         tables=tables,
-        conditional=bool(conditional),
-        everywhere=frozenset(name for name, _, sql in found if CONDITION not in sql),
-        filled=frozenset(table for sql in conditional for table in _Trigger(sql).inserted)
-        - {name.lower() for name in virtual},
-        has_actions=any(_ACTION.search(sql) for _, sql in declared.values()),
-        replaces=any(replaces(sql) for _, sql in declared.values()),
+        conditional=any(CONDITION in trigger.sql for trigger in triggers),
+        unconditional=frozenset(each.name for each in triggers if CONDITION not in each.sql),
+        has_actions=any(each.declares(action) for each in declared for action in _ACTIONS),
+        has_replace_clause=any(replaces_rows(each.sql) for each in declared),
         virtual=virtual,
-        uncaptured=virtual | shadows | {name for name in views if name.lower() in tables},
-        names_shadow=_any_of(shadows),
+        uncaptured=virtual | shadows | views,
+        shadow_table_pattern=re.compile(pattern, re.IGNORECASE) if shadows else None,
     )
 
 
-def _any_of(names: Iterable[str]) -> re.Pattern[str] | None:
-    alternatives = "|".join(map(re.escape, sorted(names)))
-    return re.compile(rf"(?<!\w)(?:{alternatives})(?!\w)", re.IGNORECASE) if alternatives else None
-
-
-def replaces(sql: str) -> bool:
-    """Whether a write, trigger or table says that the rows in the way of another are deleted."""
+def replaces_rows(sql: str) -> bool:
+    """Return whether a write, trigger or table resolves conflicts with REPLACE."""
     if "replace" not in sql.lower():
         return False
-    words = ["", *(t.text.upper() if t.kind in {"word", "mark"} else "" for t in tokens(sql)), ""]
+    words = ["", *(token.symbol for token in tokenize(sql)), ""]
     return any(
-        word == "REPLACE" and (behind == "INTO" or (before in {"OR", "CONFLICT"} and behind != "("))
-        for before, word, behind in zip(words, words[1:], words[2:], strict=False)
+        word == "REPLACE" and (after == "INTO" or (before in {"OR", "CONFLICT"} and after != "("))
+        for before, word, after in zip(words, words[1:], words[2:], strict=False)
     )
-
-
-def watched_names(sql: str) -> set[str] | None:
-    """The words of a trigger's `UPDATE OF`, in lower case; None unless updates fire it on every node."""
-    return None if CONDITION in sql else _Trigger(sql).watched
 
 
 def makes(sql: str) -> str:
-    """`TRIGGER` or `VIRTUAL` (a table) if a statement makes one; otherwise nothing."""
-    words = [token.text.upper() for token in islice(tokens(sql), 2)]
+    """Return "TRIGGER" for a CREATE TRIGGER, "VIRTUAL" for a CREATE VIRTUAL TABLE, else ""."""
+    words = [token.symbol for token in islice(tokenize(sql), 2)]
     return words[1] if words in (["CREATE", "TRIGGER"], ["CREATE", "VIRTUAL"]) else ""
 
 
-def replicable(
-    connection: LockedConnection, sql: str, virtual: AbstractSet[str] | None = None
-) -> str:
-    """The CREATE TRIGGER as it has to be executed; `NotReplicable` where none would do.
+def replicable(functions: ProjectFunctions, sql: str, virtual: Iterable[str]) -> str:
+    """Return a CREATE TRIGGER in the form that can be replicated, or raise `NotReplicable`.
 
-    `virtual`: tables of the database that it is for, where that is not the connection's own.
+    `virtual` names the virtual tables of the database.
     """
-    trigger = _Trigger(sql)
-    found = virtual_tables(connection) if virtual is None else virtual
-    virtual = {name.lower() for name in found}
-    indexed = [name for name in trigger.written if name in virtual]
-    ordinary = [name for name in trigger.written if name not in virtual]
-    reason = trigger.differs(connection.made_by_user)
+    trigger = CreateTrigger(sql)
+    virtual = {name.lower() for name in virtual}
+    indexed = [name for name in trigger.written_tables if name in virtual]
+    ordinary = [name for name in trigger.written_tables if name not in virtual]
+    reason = _why_nondeterministic(trigger, functions.made_by_user)
     if indexed and ordinary:
         raise NotReplicable(
-            f'Not replicable: the trigger "{trigger.name}" writes "{indexed[0]}", which every node does '
+            f'Not replicable: the trigger "{trigger.name}" writes '
+            f'"{indexed[0]}", which every node does '
             f'for itself, and "{ordinary[0]}", whose rows are replicated. Make two triggers of it.'
         )
     if indexed and reason:
         raise NotReplicable(
-            f'Not replicable: the trigger "{trigger.name}" writes "{indexed[0]}" on every node, and '
+            f'Not replicable: the trigger "{trigger.name}" writes '
+            f'"{indexed[0]}" on every node, and '
             f"{reason}. Keep the value in a column, and have the trigger take it from there."
         )
-    if indexed and trigger.is_of_view:
+    if indexed and trigger.is_instead_of:
         raise NotReplicable(
-            f'Not replicable: the trigger "{trigger.name}" writes "{indexed[0]}" instead of a view, and no '
+            f'Not replicable: the trigger "{trigger.name}" writes '
+            f'"{indexed[0]}" instead of a view, and no '
             "row would fire it on the nodes. Put it on the table behind the view."
         )
     if indexed or not (ordinary or reason):
         return sql
-    if refused := unpinnable(sql, in_time_zone=True) or connection.only_here(sql):
+    if refused := unpinnable(sql, in_time_zone=True) or functions.only_here(sql):
         raise NotReplicable(f'Not replicable: the trigger "{trigger.name}": {refused}.')
-    if replaces(sql):
+    if replaces_rows(sql):
         raise NotReplicable(
-            f'Not replicable: the trigger "{trigger.name}" replaces rows, and nothing would tell which '
+            f'Not replicable: the trigger "{trigger.name}" replaces '
+            "rows, and nothing would tell which "
             "ones were deleted for that. Use INSERT ... ON CONFLICT (...) DO UPDATE."
         )
-    return trigger.with_condition()
+    return trigger.with_condition(CONDITION)
 
 
 def as_declared(sql: str) -> str:
-    """The CREATE TRIGGER as the project had it, for a database that leaves the cluster."""
-    return _Trigger(sql).without_condition() if CONDITION in sql else sql
+    """Return a CREATE TRIGGER as the project wrote it, for a database that leaves the cluster."""
+    return CreateTrigger(sql).without_condition(CONDITION) if CONDITION in sql else sql
 
 
-class _Trigger:
-    """A CREATE TRIGGER, read as far as is needed."""
+def _why_nondeterministic(trigger: CreateTrigger, python_functions: set[str]) -> str | None:
+    """Return why the trigger might act differently on another node, or None if it cannot."""
+    if reason := unpinnable(trigger.sql):
+        return reason
+    tokens = [NO_TOKEN, *trigger.tokens, NO_TOKEN]
+    for before, token, after in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        name = token.unquoted.lower()
+        if before.symbol == "COLLATE" and name in python_functions:
+            return f"the collation {name} is not SQLite's own"
+        if token.symbol in {"CURRENT_TIMESTAMP", "CURRENT_DATE", "CURRENT_TIME"}:
+            return f"{name} is another one there"
+        if token.is_identifier and after.symbol == "(":
+            if name in DRAWN_FUNCTIONS:
+                return f"{name}() may give something else there"
+            if name in python_functions:
+                return f"{name}() is not SQLite's own"
+    # The effect of these two would depend on which entries a node applies in one transaction.
+    if any(token.symbol in {"ROLLBACK", "FAIL"} for token in tokens):
+        return "what it undoes beside its own statement would differ there"
+    return None
 
-    def __init__(self, sql: str) -> None:
-        self._sql = sql
-        self._tokens = list(tokens(sql))
-        self._words = [each.text.upper() if each.kind == "word" else "" for each in self._tokens]
-        self._begin = self._find_begin()
 
-    def _find_begin(self) -> int:
-        """The place of BEGIN, which may be a column's name as well."""
-        for place, word in enumerate(self._words[:-1]):
-            if word == "BEGIN" and self._words[place + 1] in _VERBS:
-                return place
-        return len(self._words)  # No trigger: SQLite will say so.
-
-    @property
-    def name(self) -> str:
-        """As it stands there."""
-        place = self._words.index("TRIGGER") + 1
-        if self._words[place : place + 3] == ["IF", "NOT", "EXISTS"]:
-            place += 3
-        if self._text(place + 1) == ".":
-            place += 2
-        return self._text(place)
-
-    def _text(self, place: int) -> str:
-        return self._tokens[place].text if place < len(self._tokens) else ""
-
-    @property
-    def inserted(self) -> list[str]:
-        """Tables that it inserts rows into, in lower case."""
-        return [name for verb, name in self._targets() if verb == "INTO"]
-
-    @property
-    def written(self) -> list[str]:
-        """Tables that it writes, in lower case."""
-        return [name for _, name in self._targets()]
-
-    def _targets(self) -> Iterable[tuple[str, str]]:
-        for place in range(self._begin + 1, len(self._words) - 1):
-            word, following = self._words[place], self._words[place + 1]
-            if word == "INTO" or (word == "FROM" and self._words[place - 1] == "DELETE"):
-                yield word, self._text(place + 1).lower()
-            elif word == "UPDATE" and following != "SET":
-                # UPDATE OR IGNORE t; the other UPDATE is that of ON CONFLICT.
-                yield word, self._text(place + (3 if following == "OR" else 1)).lower()
-
-    @property
-    def _head(self) -> list[str]:
-        return self._words[: self._words.index("ON")] if "ON" in self._words else []
-
-    @property
-    def is_of_view(self) -> bool:
-        """Whether it fires instead of a write of a view."""
-        return ("INSTEAD", "OF") in pairwise(self._head)
-
-    @property
-    def watched(self) -> set[str] | None:
-        """The words between UPDATE and ON; None if another event fires it."""
-        if "UPDATE" not in self._head:
-            return None
-        names = self._tokens[self._head.index("UPDATE") + 1 : len(self._head)]
-        return {name.text.lower().replace('""', '"') for name in names}
-
-    def differs(self, made_by_user: AbstractSet[str]) -> str | None:
-        """Why it might do something else on another node."""
-        if reason := unpinnable(self._sql):
-            return reason
-        for place, token in enumerate(self._tokens):
-            name = token.text.lower()
-            if self._words[place - 1] == "COLLATE" and name in made_by_user:
-                return f"the collation {name} is not SQLite's own"
-            if token.kind == "word" and name in {
-                "current_timestamp",
-                "current_date",
-                "current_time",
-            }:
-                return f"{name} is another one there"
-            if token.kind in {"word", "name"} and self._text(place + 1) == "(":
-                if name in DRAWN_FUNCTIONS:
-                    return f"{name}() may give something else there"
-                if name in made_by_user:
-                    return f"{name}() is not SQLite's own"
-        if _UNDOES_MORE.intersection(self._words):
-            return "what it undoes beside its own statement would differ there"
-        return None
-
-    def with_condition(self) -> str:
-        """The statement, so that the trigger fires in workers' transactions only."""
-        begin = self._start(self._begin)
-        place = self._words.index("ON") + 2
-        if self._text(place) == ".":
-            place += 2
-        if self._words[place : place + 3] == ["FOR", "EACH", "ROW"]:
-            place += 3
-        if place < len(self._words) and self._words[place] == "WHEN":
-            when = self._start(place) + len("WHEN")
-            # On a line of its own: the condition may end in a comment.
-            own = f"{self._sql[when:begin]}\n)"
-            return f"{self._sql[:when]} {CONDITION} AND ({own} {self._sql[begin:]}"
-        return f"{self._sql[:begin]}WHEN {CONDITION} {self._sql[begin:]}"
-
-    def without_condition(self) -> str:
-        """The inverse of `with_condition`."""
-        begin = self._start(self._begin)
-        head, _, own = self._sql[:begin].partition(f" {CONDITION} ")
-        if own:
-            # The line's end stays: it may end a comment.
-            own = own.removeprefix("AND (").removesuffix(") ")
-            return f"{head}{own}{self._sql[begin:]}"
-        return f"{head.removesuffix('WHEN')}{self._sql[begin:]}"
-
-    def _start(self, place: int) -> int:
-        return self._tokens[place].start if place < len(self._tokens) else len(self._sql)
+class _Trigger(CreateTrigger):  # transitional
+    def with_condition(self, condition: str = CONDITION) -> str:
+        return super().with_condition(condition)

@@ -1,9 +1,11 @@
-"""The journal: TEMP triggers of one connection note every changed row, in order.
+"""Captures every changed row of a connection in a journal, by means of TEMP triggers.
 
-The journal is a TEMP table, so it shares the fate of transaction, savepoint and failed statement.  TEMP
-triggers belong to their connection: the applier never fires them, and the user's file holds nothing of
-them.  Each row of the journal also breaks a DEFERRABLE foreign key, so SQLite itself refuses COMMIT,
-and the RELEASE of an outermost savepoint, on a connection that changed something.
+The journal is a TEMP table, so a rollback, a savepoint or a failed statement undoes it along with
+the rows. TEMP triggers belong to their connection, so the applier never fires them and the database
+file does not contain them.
+
+Each journal row also violates a deferred foreign key. SQLite therefore refuses a COMMIT, or the
+RELEASE of an outermost savepoint, on a connection that has changed a row.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import re
 import sqlite3
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.backends.sqlite3.capture.guard import JOURNAL, Guard
 from raftdjango.backends.sqlite3.capture.project_triggers import (
@@ -20,131 +22,163 @@ from raftdjango.backends.sqlite3.capture.project_triggers import (
     MEET_CONDITION,
     ProjectTriggers,
     read_triggers,
-    replaces,
+    replaces_rows,
     replicable,
 )
-from raftdjango.backends.sqlite3.capture.tables import TableSpec, quote, read_spec
+from raftdjango.backends.sqlite3.capture.tables import TableSpec, read_spec
 from raftdjango.exceptions import NotReplicable
+from raftdjango.sql import schema
 from raftdjango.sql.pinning import Pinning
+from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import read_any_text
-from raftdjango.sql.row_statements import foreign_keys_hold
+from raftdjango.sql.virtual_tables import virtual_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from contextlib import AbstractContextManager
 
-    from raftdjango.backends.sqlite3.blind.by_key import Quoted
-    from raftdjango.backends.sqlite3.connection import LockedConnection
-    from raftdjango.backends.sqlite3.local_transaction import Snapshot
+    from raftdjango.backends.sqlite3.capture.project_triggers import ProjectFunctions
     from raftdjango.entries import Row, Value
+
+    JournalRow = tuple[int | None, str, Row]
+    """The number of the table's spec, the kind of the row, and its values."""
 
 PARENT = "raftdjango_journal_parent"
 TRIGGER_PREFIX = "raftdjango_capture_"
 WIDTH_MIN = 32
 TRIGGER_DEPTH = 1_000
-"""SQLite's own default."""
+"""SQLite's default limit of nested triggers."""
 KEPT_TABLES_MAX = 24
-"""Tables whose triggers outlive a transaction; with very many, opening a connection would be slow."""
+"""The most tables that keep their capture triggers between transactions. Many triggers are slow."""
 
+# The kinds of journal rows. An update is an OLD row followed by a NEW row.
 INSERTED, OLD, NEW, DELETED, STATEMENT = "I", "O", "N", "D", "S"
-BEGUN, ASSIGNED, ENTERS = "B", "A", "E"
-"""Notes of a key: an update of its row begins, assigns a column, or is about to move a row there."""
+# These hold only a key: its row's update begins, assigns a column, or moves a row to this key.
+UPDATE_BEGINS, ASSIGNED, MOVES_TO = "B", "A", "E"
 REPLACING = "R"
-"""The next row may have replaced others that the journal does not know.  The note holds its conflict clause."""
+"""The next change may have replaced rows that the journal lacks. Its conflict clause is noted."""
 _CONFLICT = "raftdjango_conflict"
-"""The SQL function that tells capture triggers this clause."""
+"""The name of the SQL function that gives the capture triggers this conflict clause."""
 
 
 class Journal(NamedTuple):
-    """What a transaction has noted, apart from the connection."""
+    """A copy of a transaction's journal, which stays valid after the rollback."""
 
-    entries: Sequence[tuple[int | None, str, Row]]
+    entries: Sequence[JournalRow]
     specs: dict[int, TableSpec]
     has_raw_text: bool = False
-    keys_hold: bool | None = None
-    """Whether foreign keys hold, in the rare case that the appliers cannot tell."""
+    foreign_keys_hold: bool | None = None
+    """The result of the worker's own check of foreign keys, or None if the applier checks them."""
 
     @property
     def needs_no_foreign_keys(self) -> bool:
-        """Whether they are checked, and all that their actions did is noted."""
-        return bool(self.keys_hold) and all(op != STATEMENT for _, op, _ in self.entries)
+        """Whether foreign keys were checked here and all their actions were captured."""
+        return bool(self.foreign_keys_hold) and all(op != STATEMENT for _, op, _ in self.entries)
 
 
 class Capture:
     """The journal and the capture triggers of one connection."""
 
-    def __init__(self, connection: LockedConnection) -> None:
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        lock: AbstractContextManager[object] | None = None,
+        functions: ProjectFunctions | None = None,
+    ) -> None:
+        """Capture on `connection`, which threads use only while they hold the reentrant `lock`."""
+        lock, functions = lock or connection.lock, functions or connection  # transitional
         self.connection = connection
+        self._lock = lock
+        self._functions = functions
         self.installed: dict[str, TableSpec] = {}
-        """Tables with triggers at present; the guard lets statements write these alone."""
-        self.guard = Guard(self.installed, connection.lock)
+        """The tables that have capture triggers now. The guard lets only these be written."""
+        self.guard = Guard(self.installed, lock)
         self.specs: dict[int, TableSpec] = {}
-        """Specs by the number that journal rows carry; a table has several over a migration."""
+        """The specs by the number in journal rows. A migration gives a table several specs."""
         self._spec_cache: dict[str, TableSpec] = {}
         self._version: int | None = None
-        """A replicated schema version that no spec is older than; None: not asked yet."""
-        self.unexecuted: dict[tuple[str, str], Quoted | None] = {}
-        """By verb and table, whether such writes may travel unexecuted under the present specs."""
+        """A replicated schema version that no spec is older than, or None if not yet known."""
+        self.unexecuted = {}  # transitional
+        self.on_specs_forgotten: Callable[[], None] = self.unexecuted.clear
+        """Called when the schema may have changed, to drop what was derived from specs."""
         self._project: ProjectTriggers | None = None
-        self._wanted: dict[str, None] = {}
+        self._recently_written: dict[str, None] = {}
         self._width = WIDTH_MIN
         self._cookie = -1
-        self._changed = False
-        self._prepared = False
+        self._changed_in_transaction = False
+        self._has_journal = False
         self._made_triggers = False
         self._next_number = 1
         self._pinning: Pinning | None = None
 
     @property
     def pinning(self) -> Pinning:
-        """What makes a statement draw from its entry instead of this machine."""
+        """The replacements that make `random()` and `'now'` give the values of an entry."""
         if self._pinning is None:
             self._pinning = Pinning(self.connection, outside="real")
         return self._pinning
 
-    # -- the connection's life ------------------------------------------------------------------
+    # -- helpers --------------------------------------------------------------------------------
 
-    def _prepare(self) -> None:
-        """Make the journal; not before it is needed, since most connections only read."""
+    def _create_journal(self) -> None:
+        """Create the journal. This waits until it is needed, since most connections only read."""
         columns = ", ".join(f"c{position}" for position in range(self._width))
-        # The function must not keep the connection alive.
-        conflict = partial(getattr, self.guard, "conflict")
+        # A bound method or closure would keep the connection alive.
+        conflict = partial(getattr, self.guard, "replace_clause")
         with self.guard.unlocked():
-            # By the driver's own method, so that it does not count as one of the project's.
+            # The driver's own method is called, so that this is not taken for a project's function.
             sqlite3.Connection.create_function(self.connection, _CONFLICT, 0, conflict)
             self.connection.execute(f"CREATE TEMP TABLE {PARENT} (id INTEGER PRIMARY KEY)")
             self.connection.execute(
                 f"CREATE TEMP TABLE {JOURNAL} (seq INTEGER PRIMARY KEY, spec INTEGER, op,"
                 f" guard INTEGER REFERENCES {PARENT} (id) DEFERRABLE INITIALLY DEFERRED, {columns})"
             )
-        self._prepared = True
+        self._has_journal = True
+
+    def _rows(self, sql: str) -> list[Any]:
+        """Fetch all rows with the driver's own cursor, which is the quickest."""
+        with self._lock:
+            cursor = sqlite3.Cursor(self.connection)
+            try:
+                return cursor.execute(sql).fetchall()
+            finally:
+                cursor.close()  # A half-read query would pin the snapshot.
+
+    def _execute(self, sql: str, parameters: Sequence[Value] = ()) -> None:
+        """Execute a statement of the capture's own, which the guard lets pass."""
+        with self.guard.unlocked():
+            self.connection.execute(sql, parameters)
 
     # -- between transactions -------------------------------------------------------------------
 
     def allow_changes(self) -> None:
-        """A transaction of ours has the write lock."""
-        self.connection.set_trigger_depth(TRIGGER_DEPTH)
+        """Let statements change captured tables. The transaction must hold the write lock."""
+        self._set_trigger_depth(TRIGGER_DEPTH)
 
     def forbid_changes(self) -> None:
-        """Have every statement fail that fires a trigger, ours included.
+        """Make every statement fail that would fire a trigger, including a capture trigger.
 
-        Looked at when a statement runs, so that those from the driver's cache fail too; and, other
-        than `query_only`, it makes no statement be compiled anew, which would cost several times
-        as much as executing it.
+        SQLite checks this limit at run time, so statements from the driver's cache fail too.
+        `PRAGMA query_only` would recompile every statement, which costs several times its
+        execution.
         """
-        self.connection.set_trigger_depth(0)
+        self._set_trigger_depth(0)
+
+    def _set_trigger_depth(self, depth: int) -> None:
+        # The backend's subclass of the connection refuses this limit to the project's code.
+        sqlite3.Connection.setlimit(self.connection, sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH, depth)
 
     def forget_statements(self) -> None:
-        """Have everything be compiled anew, so that the guard sees it again.
+        """Have SQLite recompile all statements if the guard has let an uncaptured write pass.
 
-        Needed after statements that it let pass without capture: no trigger would stop them.
+        No trigger would stop that write if it came again from the driver's cache.
         """
         if self.guard.let_pass:
             self.guard.let_pass = False
-            with self.guard.unlocked():
-                self.connection.execute("PRAGMA query_only = OFF")
+            self._execute("PRAGMA query_only = OFF")
 
     def minds_foreign_keys(self) -> bool:
-        """Whether `PRAGMA foreign_keys` is on, as it nearly always is."""
+        """Return whether `PRAGMA foreign_keys` is on."""
         guard = self.guard
         if guard.may_lack_foreign_keys:
             (on,) = self.connection.execute("PRAGMA foreign_keys").fetchone()
@@ -153,44 +187,44 @@ class Capture:
 
     # -- the schema -----------------------------------------------------------------------------
 
-    def cookie(self) -> int:
-        """SQLite's own schema counter, a local cache key and nothing more."""
-        return int(self.connection.rows("PRAGMA main.schema_version")[0][0])
+    def _read_cookie(self) -> int:
+        """Return SQLite's schema counter, which has a meaning only on this machine."""
+        return int(self._rows("PRAGMA main.schema_version")[0][0])
 
     @property
     def is_current(self) -> bool:
-        """Whether triggers and specs belong to the schema of the present snapshot."""
-        return self.cookie() == self._cookie
+        """Whether the triggers and specs were made for the schema of the current snapshot."""
+        return self._read_cookie() == self._cookie
 
     def follow_schema(self) -> None:
-        """Outside a transaction: forget what was known of an older schema."""
+        """Drop triggers and specs if the schema has changed. Call this outside a transaction."""
         if not self.is_current:
             self._forget_schema()
 
     def renew(self) -> None:
-        """Outside a transaction: make ready to capture, with wanted triggers in place."""
+        """Prepare for the next transaction: follow the schema, and create journal and triggers."""
         self.follow_schema()
-        if not self._prepared:
-            self._prepare()
-        if self._wanted:
-            self._keep_wanted()
+        if not self._has_journal:
+            self._create_journal()
+        if self._recently_written:
+            self._keep_recent_triggers()
 
-    def _keep_wanted(self) -> None:
-        """Make the triggers of tables written lately outlive the next rollback."""
-        wanted = [name for name in self._wanted if name not in self.installed]
-        self._wanted.clear()
+    def _keep_recent_triggers(self) -> None:
+        """Create triggers for recently written tables outside a transaction, so that they stay."""
+        wanted = [name for name in self._recently_written if name not in self.installed]
+        self._recently_written.clear()
         for name in wanted[: max(0, KEPT_TABLES_MAX - len(self.installed))]:
-            with suppress(NotReplicable):  # It was made in a transaction that was undone.
+            with suppress(NotReplicable):  # The table's creation may have been rolled back.
                 spec = self.spec(name)
                 self._widen(spec)
                 self._create_triggers(spec)
-        self._changed = False
+        self._changed_in_transaction = False
 
     def _forget_schema(self) -> None:
-        """Drop all triggers and specs: another connection has changed the schema.
+        """Drop all triggers and specs, after another connection has changed the schema.
 
-        A TEMP trigger whose table was dropped or renamed elsewhere is an orphan that DROP TRIGGER does
-        not find, so they are taken out of the catalogue itself.
+        DROP TRIGGER cannot find a TEMP trigger whose table was dropped or renamed elsewhere. So the
+        triggers are deleted from the catalogue directly.
         """
         if self._made_triggers:
             with self.guard.unlocked():
@@ -201,23 +235,23 @@ class Capture:
         self.installed.clear()
         self.specs.clear()
         self._forget_specs()
-        self._wanted.clear()
-        self._cookie = self.cookie()
+        self._recently_written.clear()
+        self._cookie = self._read_cookie()
 
     def _forget_specs(self) -> None:
         self._spec_cache.clear()
         self._project = None
         self.guard.replicable.clear()
-        self.unexecuted.clear()
+        self.on_specs_forgotten()
         self._version = None
 
-    def follow_version(self, snapshot: Callable[[], Snapshot]) -> int:
-        """Outside a transaction: the replicated schema's version, for an entry that is made from specs.
+    def follow_version(self, version: int) -> int:
+        """Make sure that no spec is older than this replicated schema version, and return it.
 
-        Specs of an older schema are forgotten after it was read, not before: so a spec may be of a
-        newer schema than the version says, which is a conflict at apply, and never of an older one.
+        Call this outside a transaction, after reading the version. A spec may then be newer than
+        the version, which the applier rejects as a conflict, but it is never older.
         """
-        version = snapshot().schema_version
+        version = version().schema_version if callable(version) else version  # transitional
         if version != self._version:
             self.follow_schema()
             self._version = version
@@ -226,24 +260,24 @@ class Capture:
     # -- triggers -------------------------------------------------------------------------------
 
     def spec(self, name: str) -> TableSpec:
-        """The table's spec under the present schema."""
+        """Return the table's spec under the current schema, or raise `NotReplicable`."""
         spec = self._spec_cache.get(name)
         if spec is None:
-            with self.connection.lock:  # All of it from inside the transaction, or from outside.
-                self.connection.refuse_own_functions(name)
+            with self._lock:  # The watchdog must not roll back between the queries.
+                self._functions.refuse_own_functions(name)
                 spec = self._spec_cache[name] = read_spec(self.connection, name)
         return spec
 
     def install(self, name: str) -> None:
-        """In a transaction: capture a table from here on, where its rows need capturing."""
+        """Start capturing a table in the open transaction, unless the guard is `uncaptured()`."""
         spec = self.spec(name)
         if self.guard.keeps_rows:
             self.guard.replicable.add(spec.name)
             return
         self._widen(spec)
         self._create_triggers(spec)
-        self._changed = True
-        self._wanted[name] = None
+        self._changed_in_transaction = True
+        self._recently_written[name] = None
 
     def _create_triggers(self, spec: TableSpec) -> None:
         number = self._next_number
@@ -259,7 +293,7 @@ class Capture:
         self._made_triggers = True
 
     def _widen(self, spec: TableSpec) -> None:
-        """Give the journal as many columns as the table."""
+        """Give the journal at least as many value columns as the table has."""
         needed = len(spec.table.columns)
         if needed <= self._width:
             return
@@ -267,179 +301,182 @@ class Capture:
             for position in range(self._width, needed):
                 self.connection.execute(f"ALTER TABLE temp.{JOURNAL} ADD COLUMN c{position}")
         self._width = needed
-        self._changed = True
+        self._changed_in_transaction = True
 
     def drop_triggers(self) -> None:
-        """In a transaction, before DDL: they would be renamed, orphaned or in its way."""
+        """Drop the capture triggers before DDL, which would rename, orphan or trip over them."""
         if self.installed:
             with self.guard.unlocked():
-                for name in self._trigger_names():
+                for name in schema.names(self.connection, "trigger", database="temp"):
                     self.connection.execute(f"DROP TRIGGER temp.{quote(name)}")
             self.installed.clear()
-            self._changed = True
+            self._changed_in_transaction = True
         self._forget_specs()
 
     def schema_changed(self) -> None:
-        """In a transaction, after DDL: what was read about tables no longer holds."""
+        """Forget the specs after DDL in the open transaction."""
         self._forget_specs()
-        self._changed = True
+        self._changed_in_transaction = True
 
     def undone(self) -> None:
-        """After ROLLBACK or ROLLBACK TO: read what of the bookkeeping was undone with it."""
-        if not self._changed:
+        """After ROLLBACK or ROLLBACK TO, find out which triggers and journal columns remain."""
+        if not self._changed_in_transaction:
             return
         self._forget_specs()
         self.installed.clear()
-        for name in self._trigger_names():
+        for name in schema.names(self.connection, "trigger", database="temp"):
             number = re.fullmatch(rf"{TRIGGER_PREFIX}(\d+)_insert", name)
             if number:
                 spec = self.specs[int(number[1])]
                 self.installed[spec.name] = spec
-        if self._prepared:
+        if self._has_journal:
             journal = self.connection.execute(f"SELECT * FROM temp.{JOURNAL}")
             self._width = len(journal.description) - 4
         if not self.connection.in_transaction:
-            self._changed = False
+            self._changed_in_transaction = False
             self.specs = {
                 number: spec
                 for number, spec in self.specs.items()
                 if self.installed.get(spec.name) is spec
             }
 
-    def _trigger_names(self) -> list[str]:
-        return [
-            name
-            for (name,) in self.connection.execute(
-                "SELECT name FROM temp.sqlite_master WHERE type = 'trigger'"
-            ).fetchall()
-        ]
-
     # -- the project's own triggers --------------------------------------------------------------
 
     @property
     def project(self) -> ProjectTriggers:
-        """The project's triggers and virtual tables under the present schema."""
+        """The project's triggers and virtual tables under the current schema."""
         if self._project is None:
-            with self.connection.lock:
+            with self._lock:
                 self._project = self.guard.project = read_triggers(self.connection)
         return self._project
 
     def let_fire(self, sql: str) -> None:
-        """In a transaction: have the project's triggers do what a captured write entails."""
+        """Set up the project's triggers for a write whose rows are captured."""
         project = self.project
-        if project.names_shadow is not None and (shadow := project.names_shadow.search(sql)):
+        if project.shadow_table_pattern and (shadow := project.shadow_table_pattern.search(sql)):
             raise NotReplicable(
                 f'Not replicable: "{shadow[0]}" belongs to a virtual table. Write that one.'
             )
         if project.conditional:
-            with self.guard.unlocked():
-                self.connection.execute(MEET_CONDITION)
-        # Only with recursion do capture triggers see the rows that a REPLACE deletes.  The project's must not
-        # see them, as on stock SQLite.  So if both may fire, each node replaces these rows for itself.
-        recursive, self.guard.conflict = not project.tables or self.guard.wants_recursion, None
-        if not recursive and ((says_so := replaces(sql)) or project.replaces):
+            self._execute(MEET_CONDITION)
+        # Triggers see the rows that a REPLACE deletes only if `recursive_triggers` is on. Capture
+        # triggers need to see them, but the project's must not, as on stock SQLite. If both kinds
+        # may fire, recursion stays off and each node does the REPLACE itself.
+        recursive, self.guard.replace_clause = (
+            not project.tables or self.guard.wants_recursion,
+            None,
+        )
+        if not recursive and ((is_explicit := replaces_rows(sql)) or project.has_replace_clause):
             recursive = not project.may_fire(sql)
-            self.guard.conflict = None if recursive else " OR REPLACE" if says_so else ""
+            self.guard.replace_clause = None if recursive else " OR REPLACE" if is_explicit else ""
         self._set_recursion(on=recursive)
 
     def _set_recursion(self, *, on: bool) -> None:
         if on is not self.guard.is_recursive:
-            with self.guard.unlocked():
-                self.connection.execute(f"PRAGMA recursive_triggers = {int(on)}")
+            self._execute(f"PRAGMA recursive_triggers = {int(on)}")
             self.guard.is_recursive = on
 
     def replicable_trigger(self, sql: str) -> str:
-        """In a transaction: a CREATE TRIGGER as it has to be executed."""
-        return replicable(self.connection, sql)
+        """Return a CREATE TRIGGER in the form that can be replicated, or raise `NotReplicable`."""
+        return replicable(self._functions, sql, virtual_tables(self.connection))
 
     def let_rest(self) -> None:
-        """In a transaction: have them do what they do on every node, and nothing else."""
-        self.guard.conflict = None
+        """Let only those of the project's triggers fire that fire on every node."""
+        self.guard.replace_clause = None
         if self.project.tables:
             self._set_recursion(on=False)
         if self.project.conditional:
-            with self.guard.unlocked():
-                self.connection.execute(END_CONDITION)
+            self._execute(END_CONDITION)
 
     # -- the journal ----------------------------------------------------------------------------
 
     def note(self, op: str, number: int, values: Sequence[Value]) -> None:
-        """Put a row of our own into the journal."""
+        """Append a row to the journal."""
         names = ", ".join(f"c{position}" for position in range(len(values)))
         marks = ", ".join("?" for _ in values)
-        with self.guard.unlocked():
-            self.connection.execute(
-                f"INSERT INTO temp.{JOURNAL} (spec, op, guard, {names}) VALUES (?, ?, 1, {marks})",
-                (number, op, *values),
-            )
+        sql = f"INSERT INTO temp.{JOURNAL} (spec, op, guard, {names}) VALUES (?, ?, 1, {marks})"
+        self._execute(sql, (number, op, *values))
 
     def length(self) -> int:
-        """How many rows the journal has; they are numbered from 1, without gaps."""
-        if not self._prepared:
+        """Return the number of journal rows. They are numbered from 1, without gaps."""
+        if not self._has_journal:
             return 0
         return self.connection.execute(f"SELECT max(seq) FROM temp.{JOURNAL}").fetchone()[0] or 0
 
-    def entries(self, after: int = 0) -> list[tuple[int | None, str, Row]]:
-        """What was noted after so many rows, in order: spec number, what happened, values."""
+    def entries(self, after: int = 0) -> list[JournalRow]:
+        """Return the journal rows in order, without the first `after` rows."""
         return list(self._read(after).entries)
 
     def read_journal(self) -> Journal:
-        """The entries, and the specs that they name: a rollback forgets both."""
+        """Return a copy of the journal, with the specs that its rows refer to."""
         journal = self._read()
         has_statements = any(op in {REPLACING, STATEMENT} for _, op, _ in journal.entries)
         if not ((journal.has_raw_text or has_statements) and self.minds_foreign_keys()):
             return journal
-        written = {self.specs[number].name for number, _, _ in journal.entries if number}
-        return journal._replace(keys_hold=foreign_keys_hold(self.connection, written))
+        written = {self.specs[number].name.lower() for number, _, _ in journal.entries if number}
+        return journal._replace(foreign_keys_hold=self._foreign_keys_hold(written))
+
+    def _foreign_keys_hold(self, written: set[str]) -> bool | None:
+        """Check the foreign keys from and to these tables, or return None if the applier can.
+
+        For statements the applier relies on SQLite's own checks. But if any foreign key has an
+        ON UPDATE action, it defers these checks and then drops them.
+        """
+        keys = schema.foreign_keys(self.connection)
+        if not any(key.on_update in schema.ROW_CHANGING_ACTIONS for key in keys):
+            return None
+        children = {key.child for key in keys if written & {key.child.lower(), key.parent.lower()}}
+        return not any(schema.violates_foreign_keys(self.connection, name) for name in children)
 
     def _read(self, after: int = 0) -> Journal:
-        if not self._prepared:
+        if not self._has_journal:
             return Journal([], {})
-        # The table is at least `WIDTH_MIN` wide, and fetching its NULLs would take most of the time.
+        # The journal has at least `WIDTH_MIN` columns, and fetching unused ones is slow.
         width = max([4, *(len(spec.table.columns) for spec in self.specs.values())])
         columns = ", ".join(f"c{position}" for position in range(min(width, self._width)))
         sql = f"SELECT spec, op, {columns} FROM temp.{JOURNAL} WHERE seq > {after} ORDER BY seq"
-        with self.connection.lock:
-            rows, is_raw = read_any_text(self.connection, lambda: self.connection.rows(sql))
+        with self._lock:
+            rows, is_raw = read_any_text(self.connection, lambda: self._rows(sql))
         return Journal([(row[0], row[1], row[2:]) for row in rows], dict(self.specs), is_raw)
 
     def clear(self) -> None:
-        """Forget what was noted (inside Django's `TestCase`, where no ROLLBACK does it)."""
-        if not self._prepared:
-            return
-        with self.guard.unlocked():
-            self.connection.execute(f"DELETE FROM temp.{JOURNAL}")
+        """Empty the journal without a rollback."""
+        if self._has_journal:
+            self._execute(f"DELETE FROM temp.{JOURNAL}")
 
 
 def _triggers(number: int, spec: TableSpec) -> dict[str, tuple[str, str]]:
-    """The event and the body of each capture trigger of a table, by the end of its name."""
+    """Return the event and body of each capture trigger of a table, by the suffix of its name."""
     table = spec.table
 
     def note(op: str, values: dict[int, str], where: str = "") -> str:
-        names, row = ", ".join(f"c{place}" for place in values), ", ".join(values.values())
+        names, row = ", ".join(f"c{at}" for at in values), ", ".join(values.values())
         row = f"{number}, '{op}', 1, {row}"
         source = f"SELECT {row} WHERE {where}" if where else f"VALUES ({row})"
         return f"INSERT INTO {JOURNAL} (spec, op, guard, {names}) {source};"
 
     old, new = (
-        {place: f"{image}.{quote(column)}" for place, column in enumerate(table.columns)}
+        {at: f"{image}.{quote(column)}" for at, column in enumerate(table.columns)}
         for image in ("OLD", "NEW")
     )
-    old_key, new_key = ({place: image[place] for place in table.key} for image in (old, new))
+    old_key, new_key = ({at: image[at] for at in table.key} for image in (old, new))
     clause = before = ""
-    if spec.amid_triggers:
+    if spec.database_has_triggers:
         unseen = f"{_CONFLICT}() NOT NULL" if spec.resolves_conflicts else f"{_CONFLICT}() != ''"
         moves = " OR ".join(f"{old[at]} IS NOT {new[at]}" for at in table.key)
         clause = note(REPLACING, {0: f"{_CONFLICT}()"}, unseen)
-        before = note(BEGUN + REPLACING, old_key, unseen)
-        before += note(ENTERS, new_key, f"{unseen} AND ({moves})")
+        before = note(UPDATE_BEGINS + REPLACING, old_key, unseen)
+        before += note(MOVES_TO, new_key, f"{unseen} AND ({moves})")
     triggers = {
         "insert": ("AFTER INSERT", clause + note(INSERTED, new)),
         "update": ("AFTER UPDATE", clause + note(OLD, old) + note(NEW, new)),
         "delete": ("AFTER DELETE", note(DELETED, old)),
-        "begin": ("BEFORE UPDATE", before + (note(BEGUN, old_key) if spec.watched else "")),
+        "begin": (
+            "BEFORE UPDATE",
+            before + (note(UPDATE_BEGINS, old_key) if spec.update_of else ""),
+        ),
     }
-    for place in spec.watched or ():
-        event = f"AFTER UPDATE OF {quote(table.columns[place])}"
-        triggers[f"of_{place}"] = event, note(f"{ASSIGNED}{place}", old_key)
+    for at in spec.update_of or ():
+        event = f"AFTER UPDATE OF {quote(table.columns[at])}"
+        triggers[f"of_{at}"] = event, note(f"{ASSIGNED}{at}", old_key)
     return {name: trigger for name, trigger in triggers.items() if trigger[1]}

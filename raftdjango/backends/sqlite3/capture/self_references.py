@@ -1,8 +1,9 @@
-"""Rows that refer to themselves: what an action of a foreign key did to a row amid its own change.
+"""Repairs the journal where a foreign key's action changed a row during that row's own update.
 
-A trigger notes a row when all is done that its change entails, so a row that follows its own key has
-been noted as a follower before.  And an UPDATE OR REPLACE has read its row before the rows in its way
-are deleted, which may change it in turn.  Either way the before-images do not follow from each other.
+The capture trigger of an update fires after the actions that the update causes. If a row refers to
+its own key, the journal therefore has the action's update before the update that caused it.
+Likewise, UPDATE OR REPLACE reads its row before it deletes the conflicting rows, whose actions may
+change that row. In both cases the applier would reject the before-images.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.capture.triggers import (
     DELETED,
-    ENTERS,
     INSERTED,
+    MOVES_TO,
     NEW,
     OLD,
     STATEMENT,
@@ -24,9 +25,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
+    from raftdjango.backends.sqlite3.capture.triggers import JournalRow
     from raftdjango.entries import Row, Table
 
-    JournalRow = tuple[int | None, str, Row]
     Identity = tuple[str, Row]
 
 
@@ -36,25 +37,27 @@ class _Update:
     table: Table
     old: Row
     new: Row
-    noted: Row
-    """What the trigger saw as its old row."""
+    captured_old: Row
+    """The old row as the trigger saw it, which `old` may correct."""
 
 
-def in_order(rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]) -> Sequence[JournalRow]:
-    """The journal's rows so that each update is of the row that the one before it has left."""
+def merge_self_updates(
+    rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]
+) -> Sequence[JournalRow]:
+    """Return the journal such that each update starts from the row that the last one left."""
     if not any(spec.has_actions for spec in specs.values()):
         return rows
-    return list(_Sequence(specs).of(rows))
+    return list(_Merger(specs).merged(rows))
 
 
-class _Sequence:
+class _Merger:
     def __init__(self, specs: Mapping[int, TableSpec]) -> None:
         self._specs = specs
         self._steps: list[JournalRow | _Update] = []
         self._images: dict[Identity, Row | None] = {}
-        """Rows as the steps so far leave them; None: deleted."""
+        """Each row as the steps so far have left it, or None if it was deleted."""
 
-    def of(self, rows: Sequence[JournalRow]) -> Iterator[JournalRow]:
+    def merged(self, rows: Sequence[JournalRow]) -> Iterator[JournalRow]:
         old: Row = ()
         for number, op, values in rows:
             if op == STATEMENT:
@@ -67,10 +70,10 @@ class _Sequence:
             if op == OLD:
                 old = row
             elif op == NEW:
-                self._updated(_Update(number, spec.table, old, row, noted=old))
+                self._updated(_Update(number, spec.table, old, row, captured_old=old))
             else:
                 self._steps.append((number, op, values))
-                if op == ENTERS:  # A row in the way is deleted without a note.
+                if op == MOVES_TO:  # The conflicting row is deleted without a journal row.
                     self._images.pop(_identity(spec.table, row), None)
                 elif op in {INSERTED, DELETED}:
                     self._images[_identity(spec.table, row)] = row if op == INSERTED else None
@@ -88,40 +91,40 @@ class _Sequence:
         if stale or (to != at and self._images.get(to) is not None):
             start = self._first_consequence(update)
             first = None if start is None else self._steps[start]
-            if isinstance(first, _Update) and _identity(update.table, first.noted) == at:
-                update.old = update.noted if first.old is first.noted else first.old
+            if isinstance(first, _Update) and _identity(update.table, first.captured_old) == at:
+                update.old = update.captured_old if first.old is first.captured_old else first.old
             elif known is not None:
                 update.old = known
             if start is not None:
-                self._fold(update, start)
+                self._merge(update, start)
         self._steps.append(update)
         self._images[at] = None
         self._images[_identity(update.table, update.new)] = update.new
 
     def _first_consequence(self, update: _Update) -> int | None:
-        """Where the row was noted first as the update left it, if it was before the update."""
+        """Return the position of the first earlier step that this update has caused, if any."""
         found, first = None, update.new
-        for place in range(len(self._steps) - 1, -1, -1):
-            step = self._steps[place]
+        for position in range(len(self._steps) - 1, -1, -1):
+            step = self._steps[position]
             if not isinstance(step, _Update):
                 continue
-            if found is not None and not _leaves(step, update.table, first):
+            if found is not None and not _results_in(step, update.table, first):
                 continue
-            if _follows(step, update.table, update.new):
-                found, first = place, step.noted
+            if _starts_from(step, update.table, update.new):
+                found, first = position, step.captured_old
         return found
 
-    def _fold(self, update: _Update, start: int) -> None:
-        """Make one of the update and of what followed from it.
+    def _merge(self, update: _Update, start: int) -> None:
+        """Merge an update and the steps that it caused into one update.
 
-        One, and not two in their order: where SQLite's own actions are on when it is applied, they
-        would do the second a first time.
+        Two updates in the right order would not do: if SQLite's own actions are on when the entry
+        is applied, the first update would already carry out the second.
         """
         kept: list[JournalRow | _Update] = []
         seen_as = update.new
         for step in self._steps[start:]:
-            if isinstance(step, _Update) and _follows(step, update.table, seen_as):
-                self._images.pop(_identity(step.table, step.noted), None)
+            if isinstance(step, _Update) and _starts_from(step, update.table, seen_as):
+                self._images.pop(_identity(step.table, step.captured_old), None)
                 seen_as = step.new
             else:
                 kept.append(step)
@@ -129,11 +132,11 @@ class _Sequence:
         self._steps[start:] = kept
 
 
-def _follows(step: _Update, table: Table, row: Row) -> bool:
-    return step.table.name == table.name and _same(step.noted, row)
+def _starts_from(step: _Update, table: Table, row: Row) -> bool:
+    return step.table.name == table.name and _same(step.captured_old, row)
 
 
-def _leaves(step: _Update, table: Table, row: Row) -> bool:
+def _results_in(step: _Update, table: Table, row: Row) -> bool:
     return step.table.name == table.name and _same(step.new, row)
 
 

@@ -79,9 +79,8 @@ class DataDirLock:
             if why:
                 with suppress(OSError):  # A full disk, most likely.
                     (self._path.parent / ENDED).write_text(why, encoding="utf-8")
-            with suppress(
-                OSError
-            ):  # Workers see by it when the raftnode ended; a broken disk may refuse.
+            # Workers read from this time when the raftnode ended. A broken disk may refuse it.
+            with suppress(OSError):
                 os.utime(self._descriptor)
             os.close(self._descriptor)
             self._descriptor = -1
@@ -118,7 +117,7 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
         group_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_identity(group_dir, identity)
         return identity
-    identity = _read(path)
+    identity = _read_identity(path)
     if identity.node_id != node_id:
         raise StartRefused(
             f"{group_dir} belongs to node {identity.node_id!r}, and this is node {node_id!r}. "
@@ -130,7 +129,7 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
             "Correct OPTIONS['raft']['group'] of the database, or DATA_DIR."
         )
     # The raftnode that wrote it may have been killed before its name was durable.
-    _sync_names(group_dir)
+    _sync_folders(group_dir)
     return identity
 
 
@@ -158,10 +157,10 @@ def write_identity(group_dir: Path, identity: Identity) -> None:
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)
-    _sync_names(group_dir)
+    _sync_folders(group_dir)
 
 
-def _sync_names(group_dir: Path) -> None:
+def _sync_folders(group_dir: Path) -> None:
     sync_folder(group_dir)
     sync_folder(group_dir.parent)
 
@@ -175,7 +174,7 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-def _read(path: Path) -> Identity:
+def _read_identity(path: Path) -> Identity:
     try:
         fields = json.loads(path.read_text(encoding="utf-8"))
         if fields["format"] != FORMAT:

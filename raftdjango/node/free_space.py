@@ -17,20 +17,20 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-LOW_BYTES, LOW_PART = 1 << 30, 0.1
-"""With less free than both, there is a warning."""
+FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
+LOW_BYTES, LOW_FRACTION = 1 << 30, 0.1
+"""A disk is nearly full when its free space is below both of these."""
 TRIAL_BYTES = 1 << 20
 
 
-def shortage(folders: Iterable[Path], size: int = LOW_BYTES, part: float = LOW_PART) -> str:
-    """Where less is free than `size` and than this part of the disk; empty if nowhere."""
+def shortage(folders: Iterable[Path], size: int = LOW_BYTES, fraction: float = LOW_FRACTION) -> str:
+    """Where less is free than `size` and than this fraction of the disk; empty if nowhere."""
     for folder in folders:
         try:
             disk = shutil.disk_usage(folder)
         except OSError:  # As the next write there will say.
             continue
-        if disk.free < min(size, part * disk.total):
+        if disk.free < min(size, fraction * disk.total):
             return f"the disk is nearly full: {disk.free >> 20} MiB are free in {folder}"
     return ""
 
@@ -43,14 +43,14 @@ def is_writable(folder: Path) -> bool:
             trial.flush()
             os.fsync(trial.fileno())
     except OSError as error:
-        return error.errno not in FULL
+        return error.errno not in FULL_ERRNOS
     return True
 
 
 def is_full(error: BaseException | None, folder: Path) -> bool:
     """Whether a write to `folder` failed for want of room."""
     while error is not None:
-        if isinstance(error, OSError) and error.errno in FULL:
+        if isinstance(error, OSError) and error.errno in FULL_ERRNOS:
             return True
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         if code == sqlite3.SQLITE_FULL:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-REMEMBERED = 8
-OUTLIER = 2 * REMEMBERED
+WINDOW = 8
+OUTLIER = 2 * WINDOW
 """What took longer than so many times the limit counts as that: one such is over it, and is
 forgotten after half a dozen that were fast."""
 
@@ -23,4 +23,4 @@ class Pace:
     def took(self, seconds: float) -> None:
         """It was done once more."""
         counted_s = min(seconds, OUTLIER * self._limit_s)
-        self._average_s += (counted_s - self._average_s) / REMEMBERED
+        self._average_s += (counted_s - self._average_s) / WINDOW

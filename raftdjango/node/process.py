@@ -23,7 +23,8 @@ from raftdjango.node.http.server import HttpServer
 from raftdjango.node.raft.leadership_transfer import balance_leaders
 from raftdjango.node.snapshots.receive import SnapshotReceiver
 from raftdjango.node.startup import open_group
-from raftdjango.node.startup_checks import check_before_writing, read_members
+from raftdjango.node.startup_checks import check_before_writing
+from raftdjango.node.members.table import read_members
 from raftdjango.node.transport.transport import Transport
 from raftdjango.wire.peer_pb2 import Join
 

@@ -24,14 +24,15 @@ from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.startup_checks import check_rights as check_rights
-from raftdjango.node.startup_checks import check_state, read_members, remember_shown
+from raftdjango.node.startup_checks import check_state, save_stop_index
+from raftdjango.node.members.table import read_members
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
     from raftdjango.node.data_dir import Identity
-    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.node.members.table import MemberRow
     from raftdjango.system_tables.schema import AppliedState
 
 logger = logging.getLogger("raftdjango.node")
@@ -79,7 +80,7 @@ class OpenedGroup:
         """
         if is_clean_stop and not is_applying:
             try:
-                remember_shown(self.database, self.group_dir, self.applier.state.applied_index)
+                save_stop_index(self.database, self.group_dir, self.applier.state.applied_index)
             except OSError as error:
                 logger.warning("How far %s is was not noted: %s", self.database, error)
         self.store.close()
@@ -99,13 +100,13 @@ def open_group(settings: Settings, name: str, database: Path, *, join: bool = Fa
     except (StorageError, OSError) as error:
         raise StartRefused(f"The log of group {name} cannot be used: {error}") from error
     try:
-        return _open_with(store, settings, database, identity, join=join)
+        return _open_with_log(store, settings, database, identity, join=join)
     except BaseException:
         store.close()
         raise
 
 
-def _open_with(
+def _open_with_log(
     store: WriteAheadLog, settings: Settings, database: Path, identity: Identity, *, join: bool
 ) -> OpenedGroup:
     name = identity.group
@@ -138,7 +139,7 @@ def _open_with(
             connection=connection,
             applier=applier,
             node_id=node_id,
-            core=_core(settings, node_id, store, applier.state.applied_index),
+            core=_make_core(settings, node_id, store, applier.state.applied_index),
             forming=Forming(
                 name,
                 settings.node_id,
@@ -154,7 +155,7 @@ def _open_with(
         raise
 
 
-def _core(settings: Settings, node_id: str, store: WriteAheadLog, applied_index: int) -> RaftCore:
+def _make_core(settings: Settings, node_id: str, store: WriteAheadLog, applied_index: int) -> RaftCore:
     try:
         config = Config(
             node_id=node_id,

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import not_adopted
-from raftdjango.entries import MemberRole
+from raftdjango.node.members.table import MemberRow as MemberRow
+from raftdjango.node.members.table import read_members as read_members
 from raftdjango.file_permissions import first_inaccessible, this_user, why_inaccessible
 from raftdjango.node.data_dir import check_socket_path, sync_folder
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
@@ -29,20 +30,8 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.schema import AppliedState
 
 
-SHOWN = "shown"
+STOP_INDEX_FILE = "shown"
 """File in a group's folder: the entry that the database showed at the last clean stop."""
-
-
-@dataclass(frozen=True, slots=True)
-class MemberRow:
-    """A member as the replicated tables have it."""
-
-    node_id: str
-    url: str
-    incarnation: bytes = b""
-    """Empty until it is bound."""
-    role: MemberRole = MemberRole.VOTER
-    """What the cluster wants of it."""
 
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
@@ -99,18 +88,18 @@ def check_state(
             f"cluster {identity.cluster_id.hex()}. Correct NAME in DATABASES or "
             "RAFTDJANGO['DATA_DIR']."
         )
-    shown = _read_shown(group_dir)
-    if 0 < state.applied_index < shown:
+    stop_index = _read_stop_index(group_dir)
+    if 0 < state.applied_index < stop_index:
         raise StartRefused(
-            f"Database file {path} shows entry {state.applied_index}, and showed entry {shown} when this node was "
+            f"Database file {path} shows entry {state.applied_index}, and showed entry {stop_index} when this node was "
             "stopped: an older copy was put in its place. To make that copy the state of the cluster, move it "
             "away, start the raftnodes, and say: manage.py raftctl restore FILE. If only this machine's database "
             "was lost, remove the copy: the node makes another from the log or takes another node's. To have "
-            f"the log applied to the copy, remove {group_dir / SHOWN}."
+            f"the log applied to the copy, remove {group_dir / STOP_INDEX_FILE}."
         )
     if state.applied_index < (index_min := log.first_index - 1):
         # Whatever takes its place now is meant to.
-        forget_shown(group_dir)
+        forget_stop_index(group_dir)
         raise DatabaseIncomplete(
             f"Database file {path} is applied up to index {state.applied_index}, and the log begins "
             f"at {log.first_index}: what was between them is gone. Put a copy of this file there "
@@ -140,26 +129,26 @@ def check_state(
         )
 
 
-def remember_shown(path: Path, group_dir: Path, index: int) -> None:
+def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
     """At the end of a clean stop: note how far the database is, so that an older copy is noticed."""
     sync_database(path)
-    temporary = group_dir / f"{SHOWN}.new"
+    temporary = group_dir / f"{STOP_INDEX_FILE}.new"
     with temporary.open("w", encoding="ascii") as file:
         file.write(f"{index}\n")
         file.flush()
         os.fsync(file.fileno())
-    temporary.replace(group_dir / SHOWN)
+    temporary.replace(group_dir / STOP_INDEX_FILE)
     sync_folder(group_dir)
 
 
-def forget_shown(group_dir: Path) -> None:
+def forget_stop_index(group_dir: Path) -> None:
     """Another database is to take the place of this one."""
-    (group_dir / SHOWN).unlink(missing_ok=True)
+    (group_dir / STOP_INDEX_FILE).unlink(missing_ok=True)
 
 
-def _read_shown(group_dir: Path) -> int:
+def _read_stop_index(group_dir: Path) -> int:
     try:
-        return int((group_dir / SHOWN).read_text(encoding="ascii"))
+        return int((group_dir / STOP_INDEX_FILE).read_text(encoding="ascii"))
     except (OSError, ValueError):
         return 0
 
@@ -178,13 +167,3 @@ def sync_database(path: Path) -> None:
     finally:
         os.close(descriptor)
     sync_folder(path.parent)
-
-
-def read_members(connection: sqlite3.Connection) -> tuple[MemberRow, ...]:
-    """The members as of the applied index; empty before the cluster has formed."""
-    rows = connection.execute("SELECT * FROM raftdjango_member ORDER BY node_id")
-    # Before level 3 there is no column for the role: then all are voters.
-    return tuple(
-        MemberRow(node_id, url, incarnation or b"", *map(MemberRole, role))
-        for node_id, url, incarnation, *role in rows
-    )

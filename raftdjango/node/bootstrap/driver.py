@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftcore.types import Entry
     from raftdjango.node.bootstrap.decisions import Forming
     from raftdjango.node.proposals.pending import Proposals
-    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.node.members.table import MemberRow
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.compaction import Compaction
     from raftdjango.node.raft.leader_facts import LeaderFacts
     from raftdjango.node.raft.log_writer import LogWriter
-    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.node.members.table import MemberRow
     from raftdjango.node.state import GroupState
     from raftdjango.node.verify.compare import Verifier
     from raftdjango.wire.peer_pb2 import MemberFact, MemberFacts

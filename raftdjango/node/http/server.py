@@ -73,7 +73,7 @@ class HttpServer:
         self._resolver.check()
         self._pool = ThreadPoolExecutor(THREADS, "raft-views")
         # To check a password takes long, and peers and health checks must not wait for that.
-        self._with_password = ThreadPoolExecutor(PASSWORD_THREADS, "raft-passwords")
+        self._password_pool = ThreadPoolExecutor(PASSWORD_THREADS, "raft-passwords")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._listener: socket.socket | None = None
         self._is_stopping = False
@@ -105,17 +105,17 @@ class HttpServer:
             _, late = await asyncio.wait(self.connections, timeout=STOP_S)
             for connection in late:
                 connection.cancel()
-        for pool in (self._pool, self._with_password):
+        for pool in (self._pool, self._password_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 
     def on_loop(self, call: Callable[[], Any]) -> Any:
         """The result of `call`, made on the loop; for views."""
         assert self._loop is not None
 
-        async def made() -> Any:
+        async def call_on_loop() -> Any:
             return call()
 
-        return asyncio.run_coroutine_threadsafe(made(), self._loop).result(ON_LOOP_S)
+        return asyncio.run_coroutine_threadsafe(call_on_loop(), self._loop).result(ON_LOOP_S)
 
     # -- connections ---------------------------------------------------------------------------
 
@@ -135,11 +135,11 @@ class HttpServer:
         connection.setblocking(False)  # noqa: FBT003
         task = self._loop.create_task(self._serve(connection))
         self.connections[task] = False
-        task.add_done_callback(partial(self._ended, connection))
+        task.add_done_callback(partial(self._on_connection_done, connection))
         if len(self.connections) > 2 * CONNECTIONS_MAX:
             task.cancel()
 
-    def _ended(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
+    def _on_connection_done(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
         del self.connections[task]
         if task.cancelled():
             connection.close()  # Perhaps the task had not even begun.
@@ -149,13 +149,13 @@ class HttpServer:
     async def _serve(self, connection: socket.socket) -> None:
         reader, writer = await asyncio.open_connection(sock=connection)
         try:
-            if not await self._answer_all(reader, writer):
+            if not await self._serve_requests(reader, writer):
                 writer.close()
         except BaseException:
             writer.transport.abort()
             raise
 
-    async def _answer_all(self, reader: StreamReader, writer: StreamWriter) -> bool:
+    async def _serve_requests(self, reader: StreamReader, writer: StreamWriter) -> bool:
         """Answer one request after the other; True: another protocol has the connection now."""
         task = asyncio.current_task()
         assert task is not None
@@ -175,8 +175,8 @@ class HttpServer:
             except (h11.RemoteProtocolError, TooLong, TimeoutError) as error:
                 if head is None and isinstance(error, TimeoutError):
                     return False
-                response = _refusal_of(error)
-            writer.write(_encoded(http, response, head))
+                response = _response_for(error)
+            writer.write(_encode(http, response, head))
             if isinstance(response, Switching):
                 response.begin(writer)  # At once, or the reader might get what is not for it.
                 return True
@@ -208,7 +208,7 @@ class HttpServer:
                 environ[key if key == "CONTENT_TYPE" else f"HTTP_{key}"] = value.decode("latin-1")
         environ["CONTENT_LENGTH"] = str(len(body))
         has_password = str(environ.get("HTTP_AUTHORIZATION", "")).startswith("Basic")
-        pool = self._with_password if has_password else self._pool
+        pool = self._password_pool if has_password else self._pool
         assert self._loop is not None
         return await self._loop.run_in_executor(pool, self._view, environ, body)
 
@@ -236,7 +236,7 @@ def refusal(status: int, code: str, detail: str) -> HttpResponse:
     return HttpResponse(body, status=status, content_type="application/json")
 
 
-def _refusal_of(error: Exception) -> HttpResponse:
+def _response_for(error: Exception) -> HttpResponse:
     """Of a request that could not be read."""
     if isinstance(error, TooLong):
         detail = f"A request's body may have {BODY_BYTES_MAX} bytes."
@@ -248,7 +248,7 @@ def _refusal_of(error: Exception) -> HttpResponse:
     return refusal(HTTPStatus.REQUEST_TIMEOUT, "timeout", detail)
 
 
-def _encoded(http: h11.Connection, response: HttpResponse, head: h11.Request | None) -> bytes:
+def _encode(http: h11.Connection, response: HttpResponse, head: h11.Request | None) -> bytes:
     headers = list(response.items())
     if isinstance(response, Switching):
         return http.send(h11.InformationalResponse(status_code=101, headers=headers)) or b""

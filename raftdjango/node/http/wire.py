@@ -18,7 +18,7 @@ class TooLong(Exception):
     """The body is above its bound."""
 
 
-class Answer(NamedTuple):
+class HttpReply(NamedTuple):
     """What came back: `headers` by their lower-case names."""
 
     status: int
@@ -26,6 +26,9 @@ class Answer(NamedTuple):
     body: bytes
     rest: bytes
     """What came behind the answer, of another protocol if that was agreed."""
+
+
+Answer = HttpReply
 
 
 async def next_event(http: h11.Connection, reader: StreamReader, writer: StreamWriter) -> Any:
@@ -55,7 +58,7 @@ async def read_body(
 
 async def exchange(
     reader: StreamReader, writer: StreamWriter, head: h11.Request, body: bytes
-) -> Answer:
+) -> HttpReply:
     """Send a request and read the answer; raises `ConnectionError` where there is none."""
     http = h11.Connection(h11.CLIENT)
     pieces = [http.send(head), http.send(h11.Data(data=body)), http.send(h11.EndOfMessage())]
@@ -73,4 +76,4 @@ async def exchange(
         why = "it closed the connection" if reader.at_eof() else f"no HTTP answer: {error}"
         raise ConnectionError(why) from error
     headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
-    return Answer(event.status_code, headers, content, http.trailing_data[0])
+    return HttpReply(event.status_code, headers, content, http.trailing_data[0])

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from raftdjango.node.bootstrap.decisions import Forming
     from raftdjango.node.proposals.pending import Proposals, Settled
     from raftdjango.node.raft.leader_facts import LeaderFacts
-    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.node.members.table import MemberRow
     from raftdjango.node.state import GroupState
     from raftdjango.wire.peer_pb2 import Join
 

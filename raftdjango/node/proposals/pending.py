@@ -222,7 +222,7 @@ class Proposals:
                 self._settle(waiting[proposal_id], applied)
             displaced = by_index.pop(applied.index, None)
             if displaced is not None and displaced != proposal_id:
-                self._lost(displaced, applied.index)
+                self._on_displaced(displaced, applied.index)
         if batch.last_term > self._settled_term:
             self._settled_term = batch.last_term
             for other in list(waiting.values()):
@@ -300,7 +300,7 @@ class Proposals:
             if waiting.proposal_id not in self._waiting:
                 continue  # Placing one may end locks, and so place and settle others.
             if now >= waiting.deadline:
-                self._settle(waiting, self._expired(waiting))
+                self._settle(waiting, self._timeout_refusal(waiting))
             elif now >= waiting.retry_at and not self._is_placed(waiting):
                 self._place(waiting)
 
@@ -338,7 +338,7 @@ class Proposals:
             # It would be made, and this node could not tell: the worker might make it again.
             return
         if leader == state.node_id:
-            self._placed_here(waiting, self._append(waiting.proposal_id, waiting.command))
+            self._on_placed_here(waiting, self._append(waiting.proposal_id, waiting.command))
             return
         waiting.attempts += 1
         waiting.term, waiting.index = state.term, 0
@@ -346,7 +346,7 @@ class Proposals:
         waiting.retry_at = self._now() + self._jitter(timeout_s)
         self._forward(leader, waiting.proposal_id, waiting.command)
 
-    def _placed_here(self, waiting: PendingProposal, placement: Placement) -> None:
+    def _on_placed_here(self, waiting: PendingProposal, placement: Placement) -> None:
         if placement is NotAppended.TOO_LARGE:
             self._settle(waiting, _too_large(waiting, certain=not waiting.was_sent))
         elif placement is NotAppended.LOCKED:
@@ -361,7 +361,7 @@ class Proposals:
             waiting.index, waiting.term = placement
             self._by_index[waiting.index] = waiting.proposal_id
 
-    def _lost(self, proposal_id: bytes, index: int) -> None:
+    def _on_displaced(self, proposal_id: bytes, index: int) -> None:
         """Its place went to another entry: a leader that fell had not spread it."""
         waiting = self._waiting.get(proposal_id)
         if waiting is not None and waiting.index == index:
@@ -385,7 +385,7 @@ class Proposals:
                 # One worker's trouble is none of the others'.
                 logger.exception("The end of a proposal could not be told.")
 
-    def _expired(self, waiting: PendingProposal) -> NodeRefusal:
+    def _timeout_refusal(self, waiting: PendingProposal) -> NodeRefusal:
         holder = self._held_up()
         locked = f"the local database's write lock is held by {holder}" if holder else ""
         if waiting.was_sent:

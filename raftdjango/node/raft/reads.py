@@ -74,7 +74,7 @@ class IndexReads:
         self._parked: list[PendingRead] = []
         self._open = False
         self._closed: NodeRefusal | None = None
-        self._silent: tuple[str | None, int] | None = None
+        self._last_unanswered: tuple[str | None, int] | None = None
         """Leader and term of the last question that was not answered."""
         self._legacy_leader: tuple[str | None, int] | None = None
         self._legacy_until = 0.0
@@ -112,7 +112,7 @@ class IndexReads:
         for outcome in outcomes:
             waiter = self._asked.pop(outcome.read_id, None)
             if isinstance(outcome, ReadReady):
-                self._silent = None
+                self._last_unanswered = None
                 if waiter is not None:  # else its deadline has passed
                     _answer(waiter, max(outcome.index, self._state.applied_index))
                 continue
@@ -124,11 +124,11 @@ class IndexReads:
             else:
                 self._parked.append(waiter)
         if unanswered:
-            self._unanswered()
+            self._on_unanswered()
 
     def on_leader(self) -> None:
         """Leader or term changed."""
-        self._silent = None
+        self._last_unanswered = None
         self._ask_parked()
 
     def sweep(self) -> None:
@@ -156,15 +156,15 @@ class IndexReads:
         else:
             self._asked[self._read_index()] = waiter
 
-    def _unanswered(self) -> None:
+    def _on_unanswered(self) -> None:
         """Once may mean that the leader is gone; twice in a term, that it does not understand.
 
         For an election comes before the second time.
         """
         asked = self._state.leader, self._state.term
-        if self._silent == asked:
+        if self._last_unanswered == asked:
             self._legacy_leader, self._legacy_until = asked, self._now() + LEGACY_LEADER_S
-        self._silent = asked
+        self._last_unanswered = asked
 
     def _timeout_message(self) -> str:
         state = self._state

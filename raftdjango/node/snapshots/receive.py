@@ -36,7 +36,7 @@ from raftdjango.node.errors import StartRefused
 from raftdjango.node.free_space import is_full, shortage
 from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.raft.applier_runner import apply_log
-from raftdjango.node.startup_checks import forget_shown
+from raftdjango.node.startup_checks import forget_stop_index
 from raftdjango.node.transport.calls import Caller, CallRefused, Peer
 from raftdjango.node.transport.signing import SignatureRefused, Signer
 from raftdjango.node.transport.transport import copy_path, members_path
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from raftcore.types import SnapshotMeta
     from raftdjango.conf import Settings
-    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.node.members.table import MemberRow
     from raftdjango.wire.peer_pb2 import Join
 
 logger = logging.getLogger("raftdjango.node")
@@ -185,7 +185,7 @@ class SnapshotReceiver:
         if self.is_too_old:
             remove_database(self._path)
             return
-        forget_shown(self._group_dir)
+        forget_stop_index(self._group_dir)
         source = sqlite3.connect(f"{self._path.as_uri()}?immutable=1", uri=True)
         with closing(source), closing(open_database(self._database)) as target:
             # Durably: the log lacks these entries, and a peer may need this node's vote to give them again.

@@ -336,6 +336,7 @@ def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Dig
     """A digest of each table, the product's own included, and of what is declared."""
     # SQLite stores texts that are no UTF-8, too.
     connection.text_factory = partial(str, encoding="utf-8", errors="backslashreplace")
+    # All releases must hash exactly these rows in this order, so the query is spelled out here.
     declared = connection.execute(
         "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
     ).fetchall()

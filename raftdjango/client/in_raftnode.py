@@ -1,4 +1,4 @@
-"""The raftnode that runs in this process, for code that is called without being handed it."""
+"""Tells whether the calling code runs inside `manage.py raftnode`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import threading
 
 
 def waits_for_itself() -> bool:
-    """Whether this thread is the one that runs `manage.py raftnode`, so that it cannot wait for a node.
+    """Return whether this thread will run the raftnode, so that waiting for the node would hang.
 
     Django imports the project and calls each `AppConfig.ready()` before it runs a command.
     """

@@ -1,14 +1,14 @@
-"""`DATA_DIR` on disk: whose it is, and that one raftnode at a time uses it.
+"""The files in `DATA_DIR` that say which node owns it, and that admit one raftnode at a time.
 
-    DATA_DIR/lock                    flock held for life, with the process id inside; its time is that of the end
-    DATA_DIR/ended                   why the last raftnode had to end, until the next one starts
+    DATA_DIR/lock                    locked while a raftnode runs; holds its process id, and its
+                                     modification time is when that raftnode ended
+    DATA_DIR/ended                   why the last raftnode failed; removed by the next start
     DATA_DIR/<group>/identity.json   node id, group, incarnation, cluster id
-    DATA_DIR/<group>/log/            the write-ahead log
-    DATA_DIR/<group>/node.sock       the local channel
-    DATA_DIR/<group>/keys-*          named pipes with leased keys
+    DATA_DIR/<group>/log/            the Raft log
+    DATA_DIR/<group>/node.sock       the worker socket
 
-The incarnation is drawn once, when the folder is made: a folder that was wiped comes back with
-another one, so that its peers can tell a node that lost its votes from the one they knew.
+The incarnation is a random number that is drawn when the folder is created. A folder that was wiped
+gets a new one, so peers can tell a node that has forgotten its votes from the node that they knew.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ ENDED = "ended"
 FORMAT = 1
 INCARNATION_BYTES = 16
 SOCKET_PATH_BYTES_MAX = 107 if sys.platform.startswith("linux") else 103
-"""What the kernel takes for a Unix socket's name."""
+"""The longest path that the kernel accepts for a Unix socket."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What a group's folder says of itself."""
+    """The contents of a group's `identity.json`."""
 
     group: str
     node_id: str
@@ -43,14 +43,14 @@ class Identity:
 
 
 class DataDirLock:
-    """The lock file of a data directory, held from `acquire` until the process ends."""
+    """The lock file that keeps a second raftnode out of a data directory."""
 
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / "lock"
         self._descriptor = -1
 
     def acquire(self) -> None:
-        """Take the lock, or name the process that has it."""
+        """Take the lock, or raise `StartRefused` naming the process that holds it."""
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -71,13 +71,13 @@ class DataDirLock:
         (self._path.parent / ENDED).unlink(missing_ok=True)
 
     def release(self, why: str = "") -> None:
-        """Let go; the file stays, since removing it would let two holders lock two files.
+        """Release the lock, and leave `why` the raftnode failed for `raftctl status` to show.
 
-        `why`: the raftnode had to end, and `raftctl status` is to tell.
+        The file is not removed, because two processes could then lock two different files.
         """
         if self._descriptor >= 0:
             if why:
-                with suppress(OSError):  # A full disk, most likely.
+                with suppress(OSError):  # Most likely the disk is full.
                     (self._path.parent / ENDED).write_text(why, encoding="utf-8")
             # Workers read from this time when the raftnode ended. A broken disk may refuse it.
             with suppress(OSError):
@@ -87,7 +87,7 @@ class DataDirLock:
 
 
 def why_it_ended(data_dir: Path) -> str:
-    """Why the last raftnode on this data directory had to end; empty if it did not."""
+    """Return why the last raftnode on this data directory failed, or "" if it did not."""
     try:
         return (data_dir / ENDED).read_text(encoding="utf-8")
     except OSError:
@@ -95,7 +95,7 @@ def why_it_ended(data_dir: Path) -> str:
 
 
 def check_socket_path(path: Path) -> None:
-    """Refuse a name that no socket can have."""
+    """Raise `StartRefused` if the path is too long for a Unix socket."""
     size = len(os.fsencode(path))
     if size > SOCKET_PATH_BYTES_MAX:
         raise StartRefused(
@@ -105,7 +105,10 @@ def check_socket_path(path: Path) -> None:
 
 
 def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
-    """Read the folder's identity, or give a new folder one; refuse one of another node."""
+    """Read the folder's identity, or create one for a new folder.
+
+    Raise `StartRefused` if the folder belongs to another node or group.
+    """
     path = group_dir / "identity.json"
     if not path.exists():
         if any(group_dir.glob("log/*")):
@@ -128,18 +131,18 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
             f"{group_dir} belongs to group {identity.group!r}, not to {group!r}. "
             "Correct OPTIONS['raft']['group'] of the database, or DATA_DIR."
         )
-    # The raftnode that wrote it may have been killed before its name was durable.
+    # The raftnode that wrote the file may have been killed before it synced the folder.
     _sync_folders(group_dir)
     return identity
 
 
 def with_cluster(identity: Identity, cluster_id: bytes) -> Identity:
-    """The identity once the cluster has formed."""
+    """Return the identity with this cluster id."""
     return replace(identity, cluster_id=cluster_id)
 
 
 def write_identity(group_dir: Path, identity: Identity) -> None:
-    """Replace the file as a whole, durably."""
+    """Replace the identity file atomically and durably."""
     path = group_dir / "identity.json"
     temporary = path.with_suffix(".new")
     text = json.dumps(
@@ -166,7 +169,7 @@ def _sync_folders(group_dir: Path) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make names made or replaced in `folder` durable."""
+    """Make the creation and renaming of files in `folder` durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -191,6 +194,6 @@ def _read_identity(path: Path) -> Identity:
     except (ValueError, KeyError, TypeError) as error:
         raise StartRefused(
             f"{path} cannot be read ({error}). Without it this node could vote twice: move "
-            f"{path.parent.parent} and the database file away, and let this machine join anew: manage.py "
-            "raftnode --join."
+            f"{path.parent.parent} and the database file away, and let this machine join anew: "
+            "manage.py raftnode --join."
         ) from error

@@ -1,16 +1,16 @@
-"""Why a raftnode did not start or had to stop, in words for the operator."""
+"""The errors that keep a raftnode from starting. Their messages are written for the operator."""
 
 from __future__ import annotations
 
 
 class StartRefused(Exception):
-    """The node does not start; the message names what is wrong and what to do."""
+    """The raftnode cannot start. The message says what is wrong and what to do about it."""
 
 
 class DatabaseIncomplete(StartRefused):
-    """The database ends before the log begins."""
+    """Entries are missing between the database's applied index and the first entry of the log."""
 
     def __init__(self, text: str, index_min: int) -> None:
         super().__init__(text)
         self.index_min = index_min
-        """From a database as of this index on, the log has the rest."""
+        """The oldest applied index from which the log can continue a database."""

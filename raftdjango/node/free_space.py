@@ -1,7 +1,7 @@
-"""Room on the disks that a group writes to: too little is told, a full disk is waited for.
+"""Measures free disk space, and recognizes the errors that a full disk causes.
 
-A full disk is no fault of the disk: what a failed write left there is read again when the group is opened
-anew, so the node itself goes on.
+A full disk is not a broken disk, so the raftnode keeps running. When it reopens the group, it reads
+again whatever the failed write has left.
 """
 
 from __future__ import annotations
@@ -24,11 +24,15 @@ TRIAL_BYTES = 1 << 20
 
 
 def shortage(folders: Iterable[Path], size: int = LOW_BYTES, fraction: float = LOW_FRACTION) -> str:
-    """Where less is free than `size` and than this fraction of the disk; empty if nowhere."""
+    """Describe the first folder that is short of space, or return "" if none is.
+
+    A folder is short of space if less than `size` bytes and less than `fraction` of its disk are
+    free.
+    """
     for folder in folders:
         try:
             disk = shutil.disk_usage(folder)
-        except OSError:  # As the next write there will say.
+        except OSError:  # The next write to this folder will report the error.
             continue
         if disk.free < min(size, fraction * disk.total):
             return f"the disk is nearly full: {disk.free >> 20} MiB are free in {folder}"
@@ -36,7 +40,7 @@ def shortage(folders: Iterable[Path], size: int = LOW_BYTES, fraction: float = L
 
 
 def is_writable(folder: Path) -> bool:
-    """Whether something can be written there: a quota that is used up shows only then."""
+    """Return whether a trial write finds space. An exhausted quota shows in no other way."""
     try:
         with TemporaryFile(dir=folder) as trial:
             trial.write(bytes(TRIAL_BYTES))
@@ -48,14 +52,14 @@ def is_writable(folder: Path) -> bool:
 
 
 def is_full(error: BaseException | None, folder: Path) -> bool:
-    """Whether a write to `folder` failed for want of room."""
+    """Return whether this error, or its cause, means that `folder` has no space left."""
     while error is not None:
         if isinstance(error, OSError) and error.errno in FULL_ERRNOS:
             return True
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         if code == sqlite3.SQLITE_FULL:
             return True
-        if code == sqlite3.SQLITE_IOERR:  # So SQLite calls a quota, too.
+        if code == sqlite3.SQLITE_IOERR:  # SQLite reports an exhausted quota as an I/O error.
             return not is_writable(folder)
         error = error.__cause__
     return False

@@ -304,7 +304,7 @@ class Group:
         self._tick()
 
     async def stop(self) -> None:
-        """Let running writes finish and hand leadership over, then close. Each wait has a timeout."""
+        """Let pending writes finish, hand leadership over, and close. Each wait has a timeout."""
         self.locks.drain()
         await until(lambda: not self.locks.is_held_here, DRAIN_S)
         self.state.stopping = True
@@ -354,7 +354,7 @@ class Group:
                 )
 
     async def wait_for_database(self, stop: asyncio.Event) -> bool:
-        """After `close`, wait until no thread uses the database. Return False if `stop` is set first."""
+        """After `close`, wait until no thread uses the database. Return False if `stop` is set."""
         while not await asyncio.to_thread(self.applier.join, POLL_S):
             if stop.is_set():
                 return False
@@ -363,7 +363,7 @@ class Group:
         return True
 
     async def wait_for_free_space(self, stop: asyncio.Event) -> None:
-        """After `close`, tell workers that the disk is full until there is space or `stop` is set."""
+        """After `close`, tell workers that the disk is full, until there is space or a `stop`."""
         if not self.state.disk_full:
             self.faults.on_log_disk_full()
         with suppress(OSError):  # Creating the socket needs space on that disk, too.
@@ -421,9 +421,9 @@ class Group:
         self.reads.open()
 
     def _on_not_member(self, peer_applied_index: int) -> None:
-        """End the raftnode if it was removed while it was away. A peer that is behind may be wrong."""
-        # The identity file names the cluster even if the database was lost. A node that has a leader
-        # is a member that is still catching up.
+        """End the raftnode if it was removed while it was away. Ignore a peer that is behind."""
+        # The identity file names the cluster even if the database was lost. A node that has a
+        # leader is a member that is still catching up.
         was_member = self.opened.identity.cluster_id and self.state.leader is None
         if was_member and peer_applied_index >= self.state.applied_index:
             self._fail_node(self.forming.removed)

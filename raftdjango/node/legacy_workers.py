@@ -1,7 +1,8 @@
-"""What a raftnode does for workers of releases without the write lock, until they are restarted.
+"""Serves workers of releases without the write lock, until they are restarted after an upgrade.
 
-These workers take automatic keys from ranges that the node leases for them.  They also keep SQLite's own write
-lock until they read in a shared file that the applier waits for it.  A later release deletes this module.
+These workers take automatic keys from ranges that the node leases for them. They also keep SQLite's
+own write lock until they read in a shared file that the applier waits for it. A later release
+deletes this module.
 """
 
 from __future__ import annotations
@@ -29,26 +30,34 @@ if TYPE_CHECKING:
 
 SHARED_FILE = "right-of-way.v1"
 SPARE_KEYS = 1024
-"""Keys that a lease has beyond those that were request for."""
+"""The keys that a lease has in addition to those that the worker asked for."""
 UNDER_LOCK_MS = 1000
-"""A worker that keeps the applier waiting asks for keys with this timeout at most, and can do without them."""
+"""A worker that keeps the applier waiting asks for keys with at most this timeout. It can go on
+without them.
+"""
 KEYS_MAX, TABLES_MAX = 1024 * 1024, 4096
 
 Leased = Callable[["range | NodeRefusal"], None]
 
 _leasing: dict[bytes, float] = {}
-"""The deadlines of leases that are on their way.  A worker may wait for one while it keeps the applier waiting."""
+"""The deadlines of the leases that are proposed and not yet applied, by proposal id. A worker may
+be waiting for such a lease while it keeps the applier waiting.
+"""
 
 
 @contextmanager
 def applier_waits(group_dir: Path, since_ns: int) -> Iterator[None]:
-    """Tell the workers since when the applier waits: the file's first word says so while its first byte is locked."""
-    import fcntl  # Windows has none, and imports this module for the system checks.
+    """Tell legacy workers since when the applier has been waiting for SQLite's write lock.
+
+    The time is in the first eight bytes of the shared file, and is valid while the first byte is
+    locked.
+    """
+    import fcntl  # Windows has no fcntl, but imports this module for the system checks.
 
     if max(_leasing.copy().values(), default=0) > time.monotonic():
-        since_ns = 1  # That is so long ago that workers give way at once.
+        since_ns = 1  # That is so long ago that workers yield at once.
     with ExitStack() as stack:
-        with suppress(OSError):  # Only a node of an earlier release makes the file.
+        with suppress(OSError):  # Only a node of an earlier release creates the file.
             file = os.open(group_dir / SHARED_FILE, os.O_RDWR)
             stack.callback(os.close, file)
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)
@@ -62,7 +71,7 @@ class _Lease:
     keys: range = range(0)
     """The keys that no worker has got yet."""
     index: int = 0
-    """The entry that made the lease."""
+    """The log index of the entry that granted the lease."""
 
 
 class Leases:
@@ -82,7 +91,11 @@ class Leases:
         leased: Leased,
         holds_lock: bool = False,
     ) -> None:
-        """Give keys that follow each other, from a lease made after the worker's last change of the schema."""
+        """Call `leased` with a range of consecutive keys, or with a refusal.
+
+        The keys come from a lease that is newer than the worker's last change of the schema.
+        `holds_lock` says whether the worker has the exclusive lock.
+        """
         name, count = request.table, request.count
         if not name or not 0 < count <= KEYS_MAX:
             leased(NodeRefusal(Reason.BUSY, f"{count} keys of {name!r}: out of bounds"))
@@ -94,7 +107,8 @@ class Leases:
             leased(keys[:count])
             return
         if holds_lock and timeout_ms <= UNDER_LOCK_MS:
-            # The applier waits for the turn's end.  The worker counts on by itself, and its commit checks that.
+            # No lease can be applied until the worker releases its lock. So the worker continues
+            # its keys by itself, and the applier checks them at the commit.
             leased(
                 NodeRefusal(Reason.UNAVAILABLE, f"No keys of {name!r} are leased during a turn.")
             )
@@ -104,7 +118,7 @@ class Leases:
         def settled(result: Applied | NodeRefusal) -> None:
             _leasing.pop(command.proposal_id, None)
             if isinstance(result, NodeRefusal) and result.reason is not Reason.UNCERTAIN:
-                leased(result)  # A worker whose node stops, or is busy, asks again.
+                leased(result)  # The worker asks again if its node is stopping or busy.
             elif isinstance(result, NodeRefusal) or result.verdict is None:
                 leased(
                     NodeRefusal(Reason.UNAVAILABLE, f"No keys of {name!r} could be leased in time.")

@@ -1,71 +1,81 @@
-"""Every bound of a raftnode, by name.  What does not fit is refused as busy, never queued without end."""
+"""The bounds of a raftnode. Work that would exceed one is refused as busy, never queued."""
 
 from __future__ import annotations
 
 WAITING_PROPOSALS_MAX = 8192
-"""Proposals of this node's own workers that are not settled yet; see also the bytes below."""
+"""The most proposals of this node's own workers that may wait for their outcome."""
 WAITING_BYTES_MAX = 256 * 1024 * 1024
-"""Bytes of those; one proposal always fits, however large."""
+"""The most bytes of waiting proposals. A single proposal always fits, however large it is."""
 
 RECENT_IDS_MAX = 16384
-"""Ids that a leader remembers having appended in its term, so that a repeat costs no entry."""
+"""The most proposal ids that a leader remembers, so that it does not append a retry again."""
 
 LOG_QUEUE_BYTES_MAX = 128 * 1024 * 1024
-"""Entries waiting for the disk; beyond it a leader answers busy and a follower lets messages drop."""
+"""The most bytes of entries that may wait for the log writer. Above it, a leader refuses proposals
+as busy and a follower drops the entries that it receives.
+"""
 APPLY_QUEUE_BYTES_MAX = 128 * 1024 * 1024
-"""Committed entries waiting for the database; beyond it as above."""
+"""The same bound for committed entries that wait for the applier."""
 APPLY_BATCH_ENTRIES_MAX = 512
-"""Entries handed to the applier in one call: it holds the database's write lock meanwhile."""
+"""The most entries in one call of the applier, which holds SQLite's write lock for that time."""
 APPLY_BATCH_BYTES_MAX = 4 * 1024 * 1024
 
 CHANNEL_CONNECTIONS_MAX = 2048
-"""Workers connected to one group's socket."""
+"""The most connections to one group's worker socket."""
 CHANNEL_FRAME_OVERHEAD = 64 * 1024
-"""What a frame may hold beyond a command of the largest size."""
+"""The bytes that a frame may have in addition to a command of the largest size."""
 CHANNEL_INPUT_BYTES_MAX = 256 * 1024 * 1024
-"""Bytes of unfinished frames over all connections; one large frame at a time always fits."""
+"""The most bytes of incomplete frames on all connections. One large frame always fits."""
 CHANNEL_REQUESTS_MAX = 256
-"""Unanswered requests of one connection."""
+"""The most unanswered requests on one connection."""
 
 REFRESHES_MAX = 8192
-"""Waiters for a read index; they share rounds, so each costs a callback only."""
+"""The most reads that may wait for a read index. They share rounds, so each is only a callback."""
 HELD_FORWARDS_MAX = 4096
-"""Other nodes' proposals that a leader keeps until a lock is free; beyond it, it answers busy."""
+"""The most forwarded proposals that a leader holds back for a lock. It refuses more as busy."""
 HELD_BYTES_MAX = 64 * 1024 * 1024
-"""Bytes of those."""
+"""The most bytes of forwarded proposals that are held back."""
 TRANSFER_S = 2.0
-"""How long a clean stop waits for another node to take over leadership."""
+"""How long a leader waits for another node to take over."""
 DRAIN_S = 2.0
-"""How long a clean stop or a handover waits for the holder of the write lock, and for proposals under way."""
+"""How long a clean stop or a handover waits for the holder of the write lock, and how long a clean
+stop waits for pending proposals.
+"""
 DISK_STALL_S = 5.0
-"""A leader whose own disk has not answered for so long hands leadership over."""
+"""A node is not ready while a write to its log has been running for longer than this."""
 
 LOG_GOES_BYTES = 32 * 1024 * 1024
-"""So much of the log has to be of no use before it is compacted."""
+"""The log is compacted when this many of its bytes are no longer needed."""
 LOG_HELD_UP_BYTES = 64 * 1024 * 1024
-"""When so much is kept for a member that lacks it, people are told."""
+"""When this many bytes are kept only for a lagging member, the status names that member."""
 LOG_KEPT_BYTES = 128 * 1024 * 1024
-"""A member that is away and lacks more takes a copy of the database, which is as quick."""
+"""The most log that is kept for a member that is away. If that member lacks more, it fetches a
+snapshot, which takes no longer than the log would.
+"""
 AWAY_MS = 60_000
-"""A member that was not heard for so long is away."""
+"""A member is away if the leader has not heard from it for this long."""
 
 COPY_PIECE_BYTES = 1024 * 1024
-"""Of a copy that travels in one answer."""
+"""The bytes of a snapshot that one response carries."""
 COPY_IDLE_S = 60.0
-"""After so long without a question a copy is given up."""
+"""A snapshot or an unfinished upload is dropped after this long without a request."""
 
 LOG_HERE_ENTRIES_MAX = 64
-"""Entries that the event loop itself writes in one batch; with more, it has better things to do."""
+"""The most entries in a batch that the event loop writes itself. The log thread writes others."""
 LOG_HERE_BYTES_MAX = 64 * 1024
 LOG_HERE_S = 0.002
-"""What writing a batch may have taken lately for the loop to wait for the next."""
+"""The event loop writes batches itself only while they take less than this on average."""
 APPLY_HERE_ENTRIES_MAX = 64
-"""Entries that the event loop itself applies in one batch."""
+"""The most entries in a batch that the event loop applies itself."""
 APPLY_HERE_BYTES_MAX = 32 * 1024
-"""Of which the applier refuses more than some dozens of rows, and long ones: a few milliseconds remain."""
+"""The most bytes in such a batch. The applier also declines batches with long rows or with more
+than a few dozen rows, so that the event loop is blocked for a few milliseconds at most.
+"""
 APPLY_HERE_S = 0.005
-"""What applying a batch may have taken lately.  More than of a sync: most of it is this process' own
-work, which a thread would do no sooner."""
+"""The event loop applies batches itself only while they take less than this on average. It is above
+`LOG_HERE_S` because applying is mostly CPU work, which a thread would not finish sooner.
+"""
 APPLY_HERE_IN_A_ROW = 64
-"""Batches that the event loop applies until the thread gets one, and with it the checkpoint of
-SQLite's write-ahead log if that is due."""
+"""The applier thread gets a batch after this many, so that it can checkpoint SQLite's write-ahead
+log when that is due.
+"""

@@ -1,15 +1,17 @@
-"""Whether a kind of work may hold up the event loop."""
+"""Measures whether some recurring work is fast enough to run on the event loop."""
 
 from __future__ import annotations
 
 WINDOW = 8
+"""The moving average covers roughly this many measurements."""
 OUTLIER = 2 * WINDOW
-"""What took longer than so many times the limit counts as that: one such is over it, and is
-forgotten after half a dozen that were fast."""
+"""A measurement counts as at most this multiple of the limit. One such outlier lifts the average
+above the limit, and half a dozen fast measurements bring it back.
+"""
 
 
 class Pace:
-    """How long some work took lately; told by whichever thread does it, one at a time."""
+    """The moving average of a duration. Any thread may add to it, but only one at a time."""
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
@@ -17,10 +19,10 @@ class Pace:
 
     @property
     def is_fast(self) -> bool:
-        """Whether it took no more than the limit on average."""
+        """Whether the average is within the limit."""
         return self._average_s <= self._limit_s
 
     def took(self, seconds: float) -> None:
-        """It was done once more."""
+        """Add a measurement."""
         counted_s = min(seconds, OUTLIER * self._limit_s)
         self._average_s += (counted_s - self._average_s) / WINDOW

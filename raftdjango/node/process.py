@@ -1,8 +1,9 @@
-"""A raftnode: every replicated database of this machine in one process and one event loop.
+"""Runs all replicated databases of this machine in one process and one event loop.
 
-It starts all or nothing, runs until it is told to stop or one of its logs fails, and stops in good
-order: leadership handed over, what is under way ended, logs closed.  A full disk ends nothing: once there
-is room, the group is opened anew.
+Either all groups start or none does. The node runs until it is asked to stop or a group fails. A
+clean stop hands leadership over, lets pending writes finish and closes the logs. A full disk does
+not end the node: it reopens the group when there is space again. It also reopens a group whose
+database has to be replaced with another member's snapshot.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.free_space import is_full, is_writable
 from raftdjango.node.group import Group
 from raftdjango.node.http.server import HttpServer
+from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.leadership_transfer import balance_leaders
 from raftdjango.node.snapshots.receive import SnapshotReceiver
 from raftdjango.node.startup import open_group
 from raftdjango.node.startup_checks import check_before_writing
-from raftdjango.node.members.table import read_members
 from raftdjango.node.transport.transport import Transport
 from raftdjango.wire.peer_pb2 import Join
 
@@ -38,33 +39,36 @@ if TYPE_CHECKING:
     from raftdjango.node.transport.port import PeerTransport, Receiver
 
 BALANCE_S = 5.0
-"""How often this node looks whether it leads more groups than its share."""
+"""How often this node checks whether it leads more than its share of the groups."""
 
 logger = logging.getLogger("raftdjango.node")
 
 
 class RaftNode:
-    """See above.  `groups` by name."""
+    """A raftnode: its groups, its HTTP server and the lock on its data directory."""
 
     def __init__(
         self, settings: Settings, databases: Mapping[str, Path], *, join: Join | None = None
     ) -> None:
-        """x"""
+        """`databases` maps the name of each group to its database file.
+
+        With `join`, the node asks to be let into each group of which it is not a member yet.
+        """
         self.settings = settings
         self.databases = dict(databases)
         self._join = join
         self.groups: dict[str, Group] = {}
         self.failure = ""
-        """Why the node had to stop; empty where it did not."""
+        """Why the node had to stop; empty unless it has failed."""
         self._lock = DataDirLock(settings.data_dir)
         self._http = self._make_http_server()
         self._reopening: dict[str, asyncio.Task[None]] = {}
-        """By group: it is being opened anew."""
+        """The tasks that are reopening a group, by the group's name."""
         self._stop = asyncio.Event()
         self._hurry = asyncio.Event()
 
     async def start(self) -> None:
-        """Open, listen, serve; raises `StartRefused` and leaves nothing open."""
+        """Open all groups and begin to serve, or raise `StartRefused` and leave nothing open."""
         opened: list[OpenedGroup] = []
         try:
             check_before_writing(self.settings, self.databases)
@@ -89,7 +93,7 @@ class RaftNode:
         )
 
     async def run(self, *, on_ready: Callable[[], None] = lambda: None) -> None:
-        """Serve until told to stop, then stop.  `on_ready`: every group is, for the first time."""
+        """Serve until asked to stop, then stop. Call `on_ready` once every group has been ready."""
         self._balance()
         ready = asyncio.gather(*(group.readiness.first_ready for group in self.groups.values()))
         ready.add_done_callback(lambda done: on_ready() if _succeeded(done) else None)
@@ -105,13 +109,13 @@ class RaftNode:
             asyncio.get_running_loop().call_later(BALANCE_S, self._balance)
 
     def request_stop(self) -> None:
-        """Stop in good order; asked twice, stop at once."""
+        """Ask for a clean stop. A second call makes the node stop at once."""
         if self._stop.is_set():
             self._hurry.set()
         self._stop.set()
 
     async def stop(self) -> None:
-        """Stop in good order, or at once where the node has failed or the operator insists."""
+        """Stop cleanly, or at once if the node has failed or was asked twice to stop."""
         if not self.failure and not self._hurry.is_set():
             logger.info("raftnode %s is stopping", self.settings.node_id)
             await self._unless_hurried(asyncio.gather(*(g.stop() for g in self.groups.values())))
@@ -134,7 +138,7 @@ class RaftNode:
         await asyncio.gather(stopping, hurry, return_exceptions=True)
 
     async def _open(self, name: str, database: Path) -> OpenedGroup:
-        """Open a group; if its database ends before the log begins, a copy of another member's first."""
+        """Open a group, and first fetch a snapshot if its log cannot complete its database."""
         try:
             return open_group(self.settings, name, database, join=self._join is not None)
         except DatabaseIncomplete as incomplete:
@@ -155,7 +159,7 @@ class RaftNode:
         return open_group(self.settings, name, database)
 
     async def _fetch(self, snapshot: SnapshotReceiver) -> bool:
-        """Bring a copy here; False: told to stop old."""
+        """Download a snapshot. Return False if the node is stopped first or is not let in."""
         stopping = asyncio.ensure_future(self._stop.wait())
         stopping.add_done_callback(lambda _: snapshot.stop())
         try:
@@ -166,7 +170,7 @@ class RaftNode:
     async def _install(
         self, snapshot: SnapshotReceiver, database: Path, applied_index: int = 0
     ) -> None:
-        """Put a copy in the database's place, once no other program keeps the write lock."""
+        """Replace the database with the snapshot, waiting while another program locks it."""
         while True:
             try:
                 return await asyncio.to_thread(snapshot.install, applied_index)
@@ -181,10 +185,11 @@ class RaftNode:
             self._reopening[name] = asyncio.ensure_future(self._reopen(name, index_min))
 
     async def _reopen(self, name: str, index_min: int | None) -> None:
-        """Open a running group anew, behind entries that the others have no more by a copy.
+        """Close a running group and open it again. `index_min` says which database it gets:
 
-        `index_min` 0: it belongs to no cluster, and joins the one there is if that expects it.  None: it
-        needs no copy, since only room was lacking.
+        * None: the same one, for example after a full disk.
+        * 0: this node is in no cluster. If the others expect it, it joins and fetches a snapshot.
+        * Otherwise: another member's snapshot as of this index or later.
         """
         old = self.groups[name]
         snapshot: SnapshotReceiver | None = None
@@ -218,7 +223,7 @@ class RaftNode:
             self.groups[name].verifier.resync()
 
     async def _replace_group(self, old: Group, snapshot: SnapshotReceiver | None) -> bool:
-        """Put a new group in the place of one that was given up; False: the disk is full."""
+        """Start a new group in place of a closed one. Return False if the disk is full."""
         name, database = old.state.name, old.opened.database
         try:
             if snapshot is not None:
@@ -273,5 +278,5 @@ class RaftNode:
 
 
 def _succeeded(done: asyncio.Future[Any]) -> bool:
-    # What gathers groups of which one was given up is not cancelled: it has failed.
+    # If a future inside `gather` is cancelled, the result is an exception, not a cancellation.
     return not done.cancelled() and done.exception() is None

@@ -1,4 +1,4 @@
-"""What every connection of the node has in common."""
+"""The socket setup that the worker socket and the streams to peers share."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ if TYPE_CHECKING:
 
 
 def sending_at_once(transport: asyncio.BaseTransport) -> asyncio.Transport:
-    """`transport`, whose `write` now sends what the socket takes.
+    """Return `transport`, set up so that `write` passes data to the socket immediately.
 
-    Above its limit uvloop writes at once; below, only when all that is ready in the loop has run,
-    and that may be a sync of the log.
+    uvloop writes immediately only above its buffer limit. Below it, uvloop first runs all callbacks
+    that are ready, and one of them may be a sync of the log.
     """
-    # A cast, since uvloop's transports are of no class of asyncio's.
+    # uvloop's transports do not inherit from asyncio's classes.
     stream = cast("asyncio.Transport", transport)
     stream.set_write_buffer_limits(high=0)
     return stream

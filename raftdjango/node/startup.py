@@ -1,7 +1,7 @@
-"""Opens one group from disk: identity, log, database and core, in the order in which each can refuse.
+"""Opens one group from disk: first its identity, then the log, the database and the Raft core.
 
-Nothing is written to a database file, and no log begun, before it is clear that they belong
-together and to this node.
+Nothing is written to the database or the log until it is certain that they belong to each other and
+to this node.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from raftdjango.node.bootstrap.decisions import Forming
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.legacy_workers import applier_waits
+from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.startup_checks import check_rights as check_rights
 from raftdjango.node.startup_checks import check_state, save_stop_index
-from raftdjango.node.members.table import read_members
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 APPLIER_LOCK_TIMEOUT_S = 1.0
-"""After so long without the write lock the applier thread looks up, so that it can be stopped."""
+"""How long the applier waits for SQLite's write lock before it checks whether it should stop."""
 
 
 @dataclass(slots=True)
 class OpenedGroup:
-    """Everything of one group that lives on disk, and the core over it."""
+    """The open files of one group, and the Raft core and applier that work on them."""
 
     name: str
     settings: Settings
@@ -51,18 +51,18 @@ class OpenedGroup:
     group_dir: Path
     identity: Identity
     node_id: str
-    """What the consensus calls this node."""
+    """This node's id in Raft."""
     store: WriteAheadLog
     connection: sqlite3.Connection
     applier: Applier
     core: RaftCore
     forming: Forming
     state: AppliedState
-    """As it was at start; the applier goes on from there."""
+    """The state of the database when it was opened. `applier.state` is the present one."""
     members: tuple[MemberRow, ...] = field(default=())
 
     def read_members(self) -> tuple[MemberRow, ...]:
-        """The members as the database has them now; called in the thread that applies."""
+        """Return the members that the database has now. Call it in the thread that applies."""
         return read_members(self.connection)
 
     def save_cluster_id(self, cluster_id: bytes) -> None:
@@ -74,9 +74,10 @@ class OpenedGroup:
             logger.info("Group %s: cluster %s has formed", self.name, cluster_id.hex())
 
     def close(self, *, is_clean_stop: bool = False, is_applying: bool = False) -> None:
-        """Release files.  `is_clean_stop`: nothing is under way, and how far the database is may be noted.
+        """Close the log and the database, and after a clean stop save the applied index.
 
-        `is_applying`: a thread still uses the connection, and closing it would crash the process.
+        If `is_applying`, the database stays open: a thread still uses the connection, and closing
+        it would crash the process.
         """
         if is_clean_stop and not is_applying:
             try:
@@ -89,9 +90,10 @@ class OpenedGroup:
 
 
 def open_group(settings: Settings, name: str, database: Path, *, join: bool = False) -> OpenedGroup:
-    """Open a group and its database file; raises `StartRefused`.
+    """Open a group's log and database, or raise `StartRefused`.
 
-    `join`: a new log is not for forming a cluster, and lacks all that the others have.
+    With `join`, an empty log and database raise `DatabaseIncomplete`: the node must fetch a
+    snapshot from an existing cluster instead of bootstrapping a new one.
     """
     group_dir = settings.group_dir(name)
     identity = open_identity(group_dir, group=name, node_id=settings.node_id)
@@ -121,8 +123,8 @@ def _open_with_log(
     try:
         if join and not store.last_index and not applier.state.applied_index:
             raise DatabaseIncomplete(
-                f"Group {name} has to join a cluster, and RAFTDJANGO['NODES'] names no other machine to "
-                "ask. Add the cluster's members there.",
+                f"Group {name} has to join a cluster, and RAFTDJANGO['NODES'] names no other "
+                "machine to ask. Add the cluster's members there.",
                 0,
             )
         check_state(database, applier.state, identity, store, group_dir)
@@ -155,17 +157,20 @@ def _open_with_log(
         raise
 
 
-def _make_core(settings: Settings, node_id: str, store: WriteAheadLog, applied_index: int) -> RaftCore:
+def _make_core(
+    settings: Settings, node_id: str, store: WriteAheadLog, applied_index: int
+) -> RaftCore:
     try:
         config = Config(
             node_id=node_id,
             election_timeout_ms=settings.election_timeout_ms,
             heartbeat_ms=settings.heartbeat_ms,
-            # While so many messages are on their way, entries gather for the next: a member that writes and answers
-            # several at once needs a fifth less processor time with eight writers.
+            # While this many messages are in flight, entries collect for the next one. With eight
+            # writers, a member that writes and acknowledges several entries at once needs a fifth
+            # less processor time.
             inflight_max=4,
             gather_ms=20,
-            # The driver lets the log's beginning go by its own rules: see consensus/compaction.py.
+            # The node decides by its own rules when to compact the log: see raft/compaction.py.
             snapshots=True,
             snapshot_log_bytes=0,
             snapshot_trailing_entries=0,

@@ -1,24 +1,24 @@
-"""Whether a database file, an identity and a log belong together: asked before anything is written.
+"""Checks at start that settings, database file, identity and log belong together.
 
-The database may be behind the log's end: the rest is applied.  If it is missing or ends before the log
-begins, a copy of another member's takes its place.  Ahead of the log, or of another cluster, it is
-refused: one of the two was lost or restored, and only the operator knows which.
+A database that is behind the end of the log is fine: the node applies the rest. If the database is
+missing or ends before the log begins, another member's snapshot replaces it. A database that is
+ahead of the log, or belongs to another cluster, is refused: either it or the log was lost or
+restored, and only the operator knows which.
 """
 
 from __future__ import annotations
 
 import os
 import sqlite3
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import not_adopted
-from raftdjango.node.members.table import MemberRow as MemberRow
-from raftdjango.node.members.table import read_members as read_members
 from raftdjango.file_permissions import first_inaccessible, this_user, why_inaccessible
 from raftdjango.node.data_dir import check_socket_path, sync_folder
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.http.address import check_address
+from raftdjango.node.members.table import MemberRow as MemberRow
+from raftdjango.node.members.table import read_members as read_members
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
 
 STOP_INDEX_FILE = "shown"
-"""File in a group's folder: the entry that the database showed at the last clean stop."""
+"""The file in a group's folder that holds the database's applied index at the last clean stop."""
 
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """All that can be refused by looking only; raises `StartRefused`."""
+    """Run the checks that write nothing, and raise `StartRefused` if one fails."""
     check_address(settings)
     for name, database in databases.items():
         check_socket_path(settings.socket_path(name))
@@ -44,7 +44,7 @@ def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> N
 
 
 def check_rights(group_dir: Path, database: Path) -> None:
-    """Refuse files of another user, such as a first start by root leaves."""
+    """Refuse files that this user cannot use, such as those left by a first start as root."""
     log = group_dir / "log"
     files = [group_dir.parent / "lock", group_dir, log, log / "lock"]
     files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
@@ -53,13 +53,13 @@ def check_rights(group_dir: Path, database: Path) -> None:
             me = this_user()
             raise StartRefused(
                 f"{why_inaccessible(place)}. {me} has to own what the raftnode uses: all of "
-                f"{group_dir.parent}, and {database} with its folder. Hand them over with chown, or "
-                "start the raftnode as the user that has them."
+                f"{group_dir.parent}, and {database} with its folder. Hand them over with chown, "
+                "or start the raftnode as the user that has them."
             )
 
 
 def check_file(path: Path) -> None:
-    """Refuse a file that holds tables and belongs to no cluster; reads only."""
+    """Refuse a database file that has tables but was never adopted by a cluster."""
     if not path.parent.is_dir():
         raise StartRefused(
             f"The folder of database file {path} does not exist. Make it, or correct "
@@ -76,7 +76,7 @@ def check_file(path: Path) -> None:
 def check_state(
     path: Path, state: AppliedState, identity: Identity, log: LogReader, group_dir: Path
 ) -> None:
-    """Refuse a database that does not fit the data directory."""
+    """Refuse a database that does not fit the identity and the log in the data directory."""
     if state.group_name and state.group_name != identity.group:
         raise StartRefused(
             f"Database file {path} belongs to group {state.group_name!r}, and {group_dir} to group "
@@ -91,22 +91,23 @@ def check_state(
     stop_index = _read_stop_index(group_dir)
     if 0 < state.applied_index < stop_index:
         raise StartRefused(
-            f"Database file {path} shows entry {state.applied_index}, and showed entry {stop_index} when this node was "
-            "stopped: an older copy was put in its place. To make that copy the state of the cluster, move it "
-            "away, start the raftnodes, and say: manage.py raftctl restore FILE. If only this machine's database "
-            "was lost, remove the copy: the node makes another from the log or takes another node's. To have "
-            f"the log applied to the copy, remove {group_dir / STOP_INDEX_FILE}."
+            f"Database file {path} shows entry {state.applied_index}, and showed entry "
+            f"{stop_index} when this node was stopped: an older copy was put in its place. To "
+            "make that copy the state of the cluster, move it away, start the raftnodes, and "
+            "say: manage.py raftctl restore FILE. If only this machine's database was lost, "
+            "remove the copy: the node makes another from the log or takes another node's. To "
+            f"have the log applied to the copy, remove {group_dir / STOP_INDEX_FILE}."
         )
     if state.applied_index < (index_min := log.first_index - 1):
-        # Whatever takes its place now is meant to.
+        # The file has to be replaced now, so an older one in its place is no mistake.
         forget_stop_index(group_dir)
         raise DatabaseIncomplete(
-            f"Database file {path} is applied up to index {state.applied_index}, and the log begins "
-            f"at {log.first_index}: what was between them is gone. Put a copy of this file there "
-            f"that was made at index {index_min} or later, and start again: the log has the rest. If there is "
-            f"only a file of raftctl backup, move this file and {group_dir} away, start again, and run: "
-            "manage.py raftctl adopt FILE. If the cluster has other members, just add them to "
-            "RAFTDJANGO['NODES']: this node then copies their database.",
+            f"Database file {path} is applied up to index {state.applied_index}, and the log "
+            f"begins at {log.first_index}: what was between them is gone. Put a copy of this file "
+            f"there that was made at index {index_min} or later, and start again: the log has the "
+            f"rest. If there is only a file of raftctl backup, move this file and {group_dir} "
+            "away, start again, and run: manage.py raftctl adopt FILE. If the cluster has other "
+            "members, just add them to RAFTDJANGO['NODES']: this node then copies their database.",
             index_min,
         )
     if state.applied_index > log.last_index:
@@ -130,7 +131,7 @@ def check_state(
 
 
 def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
-    """At the end of a clean stop: note how far the database is, so that an older copy is noticed."""
+    """Save the applied index at a clean stop, so that the next start notices an older database."""
     sync_database(path)
     temporary = group_dir / f"{STOP_INDEX_FILE}.new"
     with temporary.open("w", encoding="ascii") as file:
@@ -142,7 +143,7 @@ def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
 
 
 def forget_stop_index(group_dir: Path) -> None:
-    """Another database is to take the place of this one."""
+    """Remove the saved index, because another database is about to replace this one."""
     (group_dir / STOP_INDEX_FILE).unlink(missing_ok=True)
 
 
@@ -154,12 +155,12 @@ def _read_stop_index(group_dir: Path) -> int:
 
 
 def sync_database(path: Path) -> None:
-    """Make durable what the database shows now, whatever others commit meanwhile.
+    """Make all that is committed to the database so far durable, even while others commit more.
 
-    What is not in SQLite's write-ahead log any more was synced by the checkpoint that brought it into
-    the file.  That file itself must not be opened here: closing it would end SQLite's locks on it.
+    It is enough to sync SQLite's write-ahead log, since a checkpoint syncs what it moves into the
+    database file. That file must not be opened here: closing it would release SQLite's locks on it.
     """
-    # SQLite keeps it beside the file itself, not beside a link to it.
+    # SQLite keeps its write-ahead log beside the real file, not beside a symbolic link.
     path = path.resolve()
     descriptor = os.open(path.with_name(path.name + "-wal"), os.O_RDWR)
     try:

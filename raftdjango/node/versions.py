@@ -1,8 +1,8 @@
-"""What a machine that joins and the one that lets it in run, and whether a difference matters.
+"""Compares the software versions of a joining machine with those of the member that admits it.
 
-Each node runs the statements of migrations itself, with SQLite and with functions of Django's that are
-written in Python: another release of one of these may make another table of them.  Releases of this
-package know of each other by levels.
+Each node executes the statements of migrations itself, with SQLite and with Django's SQL functions,
+which are written in Python. Different versions of these can therefore produce different tables.
+Different releases of raftdjango are safe, because they agree on a level.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ PACKAGE = "raftdjango"
 
 
 def versions() -> dict[str, str]:
-    """This machine's, by name."""
+    """Return this machine's versions by the name of the software."""
     try:
         package = metadata.version(PACKAGE)
-    except metadata.PackageNotFoundError:  # Run from its sources.
+    except metadata.PackageNotFoundError:  # The package runs from a source tree.
         package = ""
     return {
         "SQLite": sqlite3.sqlite_version,
         "Django": django.get_version(),
-        # Those that only mend mistakes do not matter.
+        # Patch releases of Python do not matter.
         "Python": ".".join(platform.python_version_tuple()[:2]),
         PACKAGE: package,
     }
 
 
 def differences(other: str, theirs: Mapping[str, str]) -> Iterator[str]:
-    """One sentence or two for each version that the other machine has told and this one has not."""
+    """Yield a warning for each version in which machine `other` differs from this one."""
     for name, mine in versions().items():
         its = theirs.get(name, "")
         if not its or not mine or its == mine:
@@ -44,7 +44,7 @@ def differences(other: str, theirs: Mapping[str, str]) -> Iterator[str]:
         advice = (
             "They work together; have the newer one on both in the end."
             if name == PACKAGE
-            else "Rows are not affected. Have the same on all machines before the next migration: each "
-            "runs its statements itself."
+            else "Rows are not affected. Have the same on all machines before the next "
+            "migration: each runs its statements itself."
         )
         yield f"{other} has {name} {its}, and this machine {mine}. {advice}"

@@ -1,7 +1,8 @@
-"""Drives the forming of a cluster: what to propose as a leader, what the log and database say.
+"""Drives the bootstrap of a cluster: the leader proposes its id, then binds each member.
 
-The decisions are those of `decisions.py`; here is when they are asked.  Until the cluster has an id
-no worker's proposals are taken, so that every command in such a log is one of these.
+The decisions are made in `decisions.py`. This module keeps them informed of what log and database
+contain, and proposes the commands that they ask for. No proposal of a worker is accepted until the
+cluster has an id, so until then the log contains only these commands.
 """
 
 from __future__ import annotations
@@ -25,17 +26,17 @@ if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader
     from raftcore.types import Entry
     from raftdjango.node.bootstrap.decisions import Forming
-    from raftdjango.node.proposals.pending import Proposals
     from raftdjango.node.members.table import MemberRow
+    from raftdjango.node.proposals.pending import Proposals
 
 logger = logging.getLogger("raftdjango.node")
 
 UNFORMED_LOG_ENTRIES_MAX = 10_000
-"""Entries looked through at start for an id that was logged and not applied."""
+"""The most entries that a start searches for a cluster id that is logged but not yet applied."""
 
 
 class BootstrapDriver:
-    """One group's forming.  Lives on the loop."""
+    """The bootstrap of one group. Used only on the event loop."""
 
     def __init__(
         self,
@@ -48,16 +49,17 @@ class BootstrapDriver:
         self._proposals = proposals
         self._on_formed = on_formed
         self._logged: dict[int, bytes] = {}
-        """Cluster ids in this node's log by index, until one is applied."""
+        """The cluster ids in this node's log, by index. It is emptied when one of them is applied.
+        """
 
     @property
     def cluster_id(self) -> bytes:
-        """Empty until the database names a cluster."""
+        """The cluster's id; empty until the database has one."""
         return self._forming.identity.cluster
 
     @property
     def is_complete(self) -> bool:
-        """Every member is bound."""
+        """Whether the cluster has an id and the incarnation of every member is bound."""
         return bool(self.cluster_id) and all(
             row.incarnation for row in self._forming.members.values()
         )
@@ -65,7 +67,7 @@ class BootstrapDriver:
     def load(
         self, cluster_id: bytes, members: Iterable[MemberRow], log: LogReader, index: int = 0
     ) -> None:
-        """Take up what database and log say at start."""
+        """At start, take the cluster id and the members from the database, or else from the log."""
         self.on_members(cluster_id, members, index)
         if not self.cluster_id and log.last_index:
             last = min(log.last_index, log.first_index + UNFORMED_LOG_ENTRIES_MAX)
@@ -76,7 +78,7 @@ class BootstrapDriver:
                 first = entries[-1].index + 1
 
     def on_persist(self, entries: Iterable[Entry]) -> None:
-        """Entries about to be written to this node's log."""
+        """Look for a cluster id in entries that are about to be written to this node's log."""
         if self.cluster_id:
             return
         for entry in entries:
@@ -88,7 +90,7 @@ class BootstrapDriver:
         self._forming.has_logged(self._logged.get(first, b""))
 
     def on_members(self, cluster_id: bytes, members: Iterable[MemberRow], index: int = 0) -> None:
-        """What the database says of the cluster at this entry, at start and after it has changed."""
+        """Take the cluster id and the members that the database has as of entry `index`."""
         if not cluster_id:
             return
         rows = list(members)
@@ -104,7 +106,7 @@ class BootstrapDriver:
         self._forming.has_members(rows, index)
 
     def lead(self) -> None:
-        """As the leader, propose what is missing; called now and then, cheap when nothing is."""
+        """As the leader, propose the cluster's id or the bindings that are still missing."""
         if not self.cluster_id:
             if (command := self._forming.form_command()) is not None:
                 self._proposals.submit_own(command)
@@ -114,7 +116,7 @@ class BootstrapDriver:
 
 
 def _cluster_id_in(data: bytes) -> bytes:
-    """The cluster id that a command gives, if it gives one."""
+    """Return the cluster id of an encoded `FormCluster` command, or b"" for any other data."""
     try:
         body = decode_command(data).body
     except MalformedCommand:

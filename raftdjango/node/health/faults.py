@@ -78,7 +78,8 @@ class FaultHandler:
         """Handle the error that has stopped the applier."""
         state = self._state
         if is_full(error, self._database_dir):
-            # The core keeps running: the log may still have space, and a majority may need this node.
+            # The core keeps running: the log may still have space, and a majority may need this
+            # node.
             self._on_full_disk(self._database_dir)
             return
         state.applier_fault = f"{error}" or type(error).__name__

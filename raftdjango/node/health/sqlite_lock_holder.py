@@ -1,4 +1,4 @@
-"""Names the process that holds SQLite's own write lock on the local file, and so keeps the applier waiting."""
+"""Names the process that holds SQLite's own write lock, and so keeps the applier waiting."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from raftdjango.write_lock.node import Locks
 
 LOCK_WAIT_S = 1.0
-"""How long the applier may wait, beyond its own timeout, before the holder counts as blocking it."""
+"""A holder counts as blocking the applier this long after the applier's first wait timed out."""
 WAL_WRITE_LOCK = 120
 """The byte of the `-shm` file whose lock is SQLite's write lock in WAL mode."""
 
@@ -27,7 +27,7 @@ def blocking_process(database: Path, applier: ApplierRunner, locks: Locks) -> st
 
 
 def process_with_lock(database: Path) -> str:
-    """Ask the kernel for the process.  Only Linux tells, and only of processes that this one can see."""
+    """Ask the kernel which process holds the lock. This works on Linux, for visible processes."""
     try:
         inode = str(Path(f"{database}-shm").stat().st_ino)
         for line in Path("/proc/locks").read_text().splitlines():

@@ -1,7 +1,7 @@
-"""What a node tells of one of its groups: the facts of `raftctl status --json`.
+"""Collects the facts about a group that `raftctl status --json` prints.
 
-What a follower knows of the others is the leader's word (`leader_facts`), and `members_told_ms` says how
-old that is.  What is not known is null, never a guess.
+A follower knows about the other members only from the leader's reports (`LeaderFacts`), and
+`members_told_ms` is the age of the last report. An unknown value is null, never a guess.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from raftcore.storage.wal import WriteAheadLog
     from raftdjango.node.bootstrap.decisions import Forming
     from raftdjango.node.health.readiness import Readiness
+    from raftdjango.node.members.table import MemberRow
     from raftdjango.node.raft.compaction import Compaction
     from raftdjango.node.raft.leader_facts import LeaderFacts
     from raftdjango.node.raft.log_writer import LogWriter
-    from raftdjango.node.members.table import MemberRow
     from raftdjango.node.state import GroupState
     from raftdjango.node.verify.compare import Verifier
     from raftdjango.wire.peer_pb2 import MemberFact, MemberFacts
@@ -93,7 +93,7 @@ class StatusReport:
 def member_facts(
     status: Status, rows: Mapping[str, MemberRow], report: MemberFacts | None, age_ms: int
 ) -> list[dict[str, Any]]:
-    """One dictionary per member; `report` is the leader's word, `age_ms` old."""
+    """Return one dictionary per member. `report` is the leader's last one, `age_ms` old."""
     reported = {fact.id: fact for fact in report.members} if report is not None else {}
     last_index = report.last_index if report is not None else 0
     facts = []
@@ -102,9 +102,9 @@ def member_facts(
         leads = member.id == status.leader
         fact = reported.get(member.id)
         if fact is not None and not leads and not fact.HasField("last_contact_ms"):
-            # Not heard by this leader: what it would say is only what every leader begins with.
+            # This leader has never heard from the member, so its figures are only initial values.
             fact = None
-        contact = member.last_contact_ms  # what was heard first-hand is the better word
+        contact = member.last_contact_ms  # This node's own contact is the better source.
         if contact is None and fact is not None and fact.HasField("last_contact_ms"):
             contact = fact.last_contact_ms + age_ms
         role: str | None = None

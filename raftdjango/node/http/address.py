@@ -1,4 +1,4 @@
-"""Which addresses a host name comes to on this machine, and whether other machines can call them."""
+"""Resolves the address to listen on, and checks that other machines can reach it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether `host` can only mean this machine."""
+    """Return whether `host` is "localhost" or a loopback address."""
     if host == "localhost":
         return True
     try:
@@ -24,7 +24,7 @@ def is_loopback(host: str) -> bool:
 
 
 def addresses(host: str, port: int) -> list[tuple[Any, ...]]:
-    """What `getaddrinfo` says for listening, addresses that other machines can call first.
+    """Return the results of `getaddrinfo` for listening, with loopback addresses last.
 
     /etc/hosts may have two lines for this machine: the installer's 127.0.1.1, and the real one.
     """
@@ -33,7 +33,7 @@ def addresses(host: str, port: int) -> list[tuple[Any, ...]]:
 
 
 def check_address(settings: Settings) -> None:
-    """Refuse to listen where only this machine can call, while other nodes are on other machines."""
+    """Refuse a host name that resolves only to loopback, if some nodes are on other machines."""
     host, port = settings.listen_address
     behind_proxy = not settings.listen and settings.url.startswith("https:")
     if is_loopback(host) or behind_proxy or not (here := _only_loopback(host)):
@@ -49,9 +49,9 @@ def check_address(settings: Settings) -> None:
 
 
 def _only_loopback(host: str) -> str:
-    """The address of a name that is nothing but loopback here; empty for every other name."""
+    """Return the address of a name that resolves only to loopback, or "" for any other name."""
     try:
         address = str(addresses(host, 0)[0][4][0])
-    except OSError:  # Not known here: if it is this node's own, `bind` says so.
+    except OSError:  # If the unknown name is this node's own, `bind` reports it.
         return ""
     return address if is_loopback(address) else ""

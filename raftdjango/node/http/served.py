@@ -1,7 +1,6 @@
-"""What the endpoints need of the node that they are served by.
+"""The interface between the HTTP server and the views in `raftdjango.api`.
 
-The node's HTTP server puts itself into each request (`REQUEST_KEY`), so that several nodes can live
-in one process, as they do in tests.
+The server puts itself into each request, under `REQUEST_KEY`. The views reach the node through it.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ if TYPE_CHECKING:
     from raftdjango.node.transport.transport import Transport
 
 REQUEST_KEY = "raftdjango.server"
-"""Where a request's META holds the `Server`."""
+"""The key in `request.META` whose value is the `Server`."""
 
 
 class ServedGroup(Protocol):
-    """One group, seen from its endpoints.  Called on the loop."""
+    """The parts of a `Group` that views use. Only `copies` may be used off the event loop."""
 
     @property
     def transport(self) -> Transport: ...
@@ -36,11 +35,11 @@ class ServedGroup(Protocol):
     def membership(self) -> MembershipChanges: ...
 
     def status(self) -> dict[str, Any]:
-        """What `raftctl status --json` prints."""
+        """Return the facts that `raftctl status --json` prints."""
 
 
 class ServedNode(Protocol):
-    """A raftnode, seen from its endpoints."""
+    """The parts of a `RaftNode` that the server and the views use."""
 
     @property
     def settings(self) -> Settings: ...
@@ -50,19 +49,19 @@ class ServedNode(Protocol):
 
 
 class Server(Protocol):
-    """The server of a request."""
+    """The parts of the `HttpServer` that views use."""
 
     node: ServedNode
 
     def on_loop(self, call: Callable[[], Any]) -> Any:
-        """The result of `call`, made on the loop; for views, which run in threads."""
+        """Run `call` on the event loop and return its result. Views run in other threads."""
 
 
 class Switching(Response):
-    """An answer after which the connection carries another protocol."""
+    """A "101 Switching Protocols" response, after which the connection carries another protocol."""
 
     def __init__(self, protocol: str, begin: Callable[[StreamWriter], None]) -> None:
-        """`begin` is called on the loop and takes the connection over."""
+        """The server calls `begin` on the event loop to hand the connection over."""
         headers = {"Connection": "Upgrade", "Upgrade": protocol}
         super().__init__(b"", status=101, headers=headers)
         self.begin = begin

@@ -1,7 +1,8 @@
-"""The raftnode's HTTP server: a listener on the node's own loop, and a task for each connection.
+"""The raftnode's HTTP server. It listens on the node's event loop, with one task per connection.
 
-Views run in threads, as Django's do, and ask the loop for what lives there.  A peer that asks for a stream gets
-the connection itself, and HTTP ends on it.  No middleware of the project takes part.
+Views run in threads, as Django's do, and use `on_loop` for what the event loop owns. When a peer
+asks for a stream, the server hands the connection over and no longer speaks HTTP on it. The
+project's middleware is not used.
 """
 
 from __future__ import annotations
@@ -42,44 +43,45 @@ logger = logging.getLogger("raftdjango.node")
 URLCONF = "raftdjango.api.urls"
 ON_LOOP_S = 5.0
 ACCEPT_AGAIN_S = 0.5
-"""After a failure, most likely for want of file descriptors."""
+"""The pause after `accept` has failed, most likely because no file descriptor was free."""
 STOP_S = 1.0
-"""For requests under way."""
+"""How long a stop waits for the requests in progress."""
 HEAD_BYTES_MAX = 64 * 1024
 CONNECTIONS_MAX = 512
 IDLE_S = 75.0
-"""Until the next request."""
+"""How long an open connection may wait for its next request."""
 BODY_S = 30.0
-"""A body must be there by then."""
+"""How long a client may take to send the body of a request."""
 DRAIN_S = 30.0
-"""A client takes an answer by then."""
+"""How long a client may take to read a response."""
 LINGER_S = 2.0
-"""How long to listen to a client that has been refused: were the socket closed while it is still
-sending, it might never read why."""
+"""How long the server keeps reading from a client that it has refused. If it closed the socket
+while the client is still sending, the client might never read the refusal.
+"""
 THREADS = 8
 PASSWORD_THREADS = 2
 
 
 class HttpServer:
-    """Serves one node's endpoints.  Made and used on the loop."""
+    """Serves the endpoints of one node. Create and use it on the event loop."""
 
     def __init__(self, node: ServedNode) -> None:
         self.node = node
         self.address: tuple[str, int] = ("", 0)
         self.connections: dict[asyncio.Task[None], bool] = {}
-        """Whether a request is under way."""
+        """The task of each open connection, and whether it is handling a request."""
         self._resolver = get_resolver(URLCONF)
-        # Importing the views takes longer than a heartbeat may; not in the first request.
+        # Import the views now. In the first request, that would delay a heartbeat too long.
         self._resolver.check()
         self._pool = ThreadPoolExecutor(THREADS, "raft-views")
-        # To check a password takes long, and peers and health checks must not wait for that.
+        # Checking a password is slow, and peers and health checks must not wait for it.
         self._password_pool = ThreadPoolExecutor(PASSWORD_THREADS, "raft-passwords")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._listener: socket.socket | None = None
         self._is_stopping = False
 
     async def start(self) -> None:
-        """Bind and serve; raises `StartRefused` where that cannot be."""
+        """Bind the port and begin to serve, or raise `StartRefused`."""
         settings = self.node.settings
         self._loop = asyncio.get_running_loop()
         self._listener = bind(*settings.listen_address, secret=settings.secret)
@@ -92,7 +94,7 @@ class HttpServer:
             self._loop.add_reader(self._listener, self._accept)
 
     async def stop(self) -> None:
-        """Finish the requests under way, briefly, and close."""
+        """Give the requests in progress a moment to finish, and close all connections."""
         self._is_stopping = True
         if self._loop is not None and self._listener is not None:
             self._loop.remove_reader(self._listener)
@@ -109,7 +111,7 @@ class HttpServer:
             pool.shutdown(wait=False, cancel_futures=True)
 
     def on_loop(self, call: Callable[[], Any]) -> Any:
-        """The result of `call`, made on the loop; for views."""
+        """Run `call` on the event loop and return its result. This is for request threads."""
         assert self._loop is not None
 
         async def call_on_loop() -> Any:
@@ -120,7 +122,11 @@ class HttpServer:
     # -- connections ---------------------------------------------------------------------------
 
     def _accept(self) -> None:
-        """As `asyncio.start_server` does, which leaks what it accepts while it is being closed."""
+        """Accept one connection.
+
+        `asyncio.start_server` is not used, because it leaks connections that arrive while it
+        closes.
+        """
         assert self._listener is not None
         assert self._loop is not None
         try:
@@ -142,7 +148,7 @@ class HttpServer:
     def _on_connection_done(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
         del self.connections[task]
         if task.cancelled():
-            connection.close()  # Perhaps the task had not even begun.
+            connection.close()  # The task may not even have started.
         elif (error := task.exception()) is not None and not isinstance(error, OSError):
             logger.error("A connection failed.", exc_info=error)
 
@@ -156,7 +162,7 @@ class HttpServer:
             raise
 
     async def _serve_requests(self, reader: StreamReader, writer: StreamWriter) -> bool:
-        """Answer one request after the other; True: another protocol has the connection now."""
+        """Answer a connection's requests. Return True if another protocol has taken it over."""
         task = asyncio.current_task()
         assert task is not None
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
@@ -178,7 +184,8 @@ class HttpServer:
                 response = _response_for(error)
             writer.write(_encode(http, response, head))
             if isinstance(response, Switching):
-                response.begin(writer)  # At once, or the reader might get what is not for it.
+                # Hand over at once, or `reader` might consume the first bytes of the new protocol.
+                response.begin(writer)
                 return True
             async with asyncio.timeout(DRAIN_S):
                 await writer.drain()
@@ -199,12 +206,12 @@ class HttpServer:
             "REQUEST_METHOD": head.method.decode("ascii"),
             "PATH_INFO": unquote_to_bytes(path).decode("latin-1"),
             "QUERY_STRING": query.decode("latin-1"),
-            "wsgi.input": BytesIO(),  # The view is given the body.
+            "wsgi.input": BytesIO(),  # `_view` sets the body directly.
             REQUEST_KEY: self,
         }
         for name, value in head.headers:
             key = name.decode("latin-1").upper().replace("-", "_")
-            if b"_" not in name:  # It would pass for a hyphen.
+            if b"_" not in name:  # In the environ, an underscore could not be told from a hyphen.
                 environ[key if key == "CONTENT_TYPE" else f"HTTP_{key}"] = value.decode("latin-1")
         environ["CONTENT_LENGTH"] = str(len(body))
         has_password = str(environ.get("HTTP_AUTHORIZATION", "")).startswith("Basic")
@@ -213,11 +220,11 @@ class HttpServer:
         return await self._loop.run_in_executor(pool, self._view, environ, body)
 
     def _view(self, environ: dict[str, Any], body: bytes) -> HttpResponse:
-        """Call the view; in a thread."""
+        """Call the view for a request. This runs in a request thread."""
         close_old_connections()
         try:
             request = WSGIRequest(environ)
-            request._body = body  # The project's bound for uploads is not ours.
+            request._body = body  # This bypasses the project's limit on the size of uploads.
             match = self._resolver.resolve(request.path)
             response: HttpResponse = match.func(request, **match.kwargs)
             return response.render() if isinstance(response, Response) else response
@@ -231,13 +238,13 @@ class HttpServer:
 
 
 def refusal(status: int, code: str, detail: str) -> HttpResponse:
-    """One that no view has made."""
+    """Return an error response in the views' format, for an error outside of any view."""
     body = json.dumps({"code": code, "detail": detail, "leader": None})
     return HttpResponse(body, status=status, content_type="application/json")
 
 
 def _response_for(error: Exception) -> HttpResponse:
-    """Of a request that could not be read."""
+    """Return the error response to a request that could not be read."""
     if isinstance(error, TooLong):
         detail = f"A request's body may have {BODY_BYTES_MAX} bytes."
         return refusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "too_large", detail)
@@ -261,8 +268,8 @@ def _encode(http: h11.Connection, response: HttpResponse, head: h11.Request | No
         h11.EndOfMessage(),
     ]
     encoded = b"".join([http.send(event) or b"" for event in events])
-    # A request and its response refer to each other, and stay until memory is collected, which a raftnode does
-    # rarely: a piece of a file must not.
+    # Request and response refer to each other, so only the garbage collector frees them, and it
+    # runs rarely in a raftnode. Free the body now, since it may be a large piece of a file.
     response.content = b""
     if isinstance(response, Response):
         response.data = None
@@ -282,7 +289,7 @@ async def _linger(reader: StreamReader, writer: StreamWriter) -> None:
 
 
 def bind(host: str, port: int, *, secret: str) -> socket.socket:
-    """A bound socket; raises `StartRefused` with what to do."""
+    """Return a bound socket, or raise `StartRefused` with advice."""
     if not secret and not is_loopback(host):
         raise StartRefused(
             f"Without RAFTDJANGO['SECRET'] a raftnode binds only to loopback, and {host!r} is not. "
@@ -299,7 +306,10 @@ def bind(host: str, port: int, *, secret: str) -> socket.socket:
             raise
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            why = "the port is in use. Is another raftnode running? If not, change this node's URL or LISTEN"
+            why = (
+                "the port is in use. Is another raftnode running? If not, change this node's URL "
+                "or LISTEN"
+            )
         elif error.errno == errno.EADDRNOTAVAIL:
             why = "this machine has no such address. Set RAFTDJANGO['LISTEN'] to one that it has"
         elif error.errno == errno.EACCES:

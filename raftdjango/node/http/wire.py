@@ -1,4 +1,4 @@
-"""HTTP/1.1 on asyncio's streams, for both sides: h11 knows the rules, here the bytes move."""
+"""Sends and receives HTTP/1.1 over asyncio's streams, for server and client, using h11."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ if TYPE_CHECKING:
 
 READ_BYTES = 256 * 1024
 BODY_BYTES_MAX = 4 * 1024 * 1024
-"""Longest body of a request or an answer; peers cut what is longer into pieces."""
+"""The largest body of a request or a response. Peers cut larger messages into pieces."""
 
 
 class TooLong(Exception):
-    """The body is above its bound."""
+    """The body is larger than `BODY_BYTES_MAX`."""
 
 
 class HttpReply(NamedTuple):
-    """What came back: `headers` by their lower-case names."""
+    """A response as the client has received it. The names of its `headers` are in lower case."""
 
     status: int
     headers: dict[str, str]
     body: bytes
     rest: bytes
-    """What came behind the answer, of another protocol if that was agreed."""
+    """The bytes that followed the response. After an upgrade they belong to the new protocol."""
 
 
 Answer = HttpReply
 
 
 async def next_event(http: h11.Connection, reader: StreamReader, writer: StreamWriter) -> Any:
-    """What the other side says next; raises `h11.RemoteProtocolError`."""
+    """Read until h11 has the next event, and return it. Raise `h11.RemoteProtocolError`."""
     while (event := http.next_event()) is h11.NEED_DATA:
         if http.they_are_waiting_for_100_continue:
             writer.write(http.send(h11.InformationalResponse(status_code=100, headers=[])) or b"")
@@ -46,7 +46,7 @@ async def read_body(
     writer: StreamWriter,
     head: h11.Request | h11.Response,
 ) -> bytes:
-    """The body of the message that begins with `head`; raises `TooLong`."""
+    """Read the body of the message that begins with `head`, or raise `TooLong`."""
     body, announced = bytearray(), int(dict(head.headers).get(b"content-length", 0))
     while announced <= BODY_BYTES_MAX and len(body) <= BODY_BYTES_MAX:
         event = await next_event(http, reader, writer)
@@ -59,7 +59,7 @@ async def read_body(
 async def exchange(
     reader: StreamReader, writer: StreamWriter, head: h11.Request, body: bytes
 ) -> HttpReply:
-    """Send a request and read the answer; raises `ConnectionError` where there is none."""
+    """Send a request and return the response. Raise `ConnectionError` if no valid one comes."""
     http = h11.Connection(h11.CLIENT)
     pieces = [http.send(head), http.send(h11.Data(data=body)), http.send(h11.EndOfMessage())]
     writer.write(b"".join([piece or b"" for piece in pieces]))

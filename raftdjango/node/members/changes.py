@@ -1,9 +1,9 @@
-"""The members of the consensus.  The leader brings them to what the table of members wants.
+"""Admits machines, and makes Raft's membership follow the replicated table of members.
 
-Machines and people change that table by entries like any other (`ChangeMember`).  About once a second
-the leader compares it with the members of the consensus and makes the next change: a new machine gets the
-log as a learner and becomes a voter when it has caught up, one that is leaving is removed as soon as the
-others are a majority without it.
+Machines and operators change that table with ordinary entries (`ChangeMember`). About once a second
+the leader compares it with Raft's membership and makes one change. A new machine receives the log
+as a learner, and becomes a voter when it has caught up. A leaving voter is removed as soon as the
+others have a majority without it.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from raftcore import Status
     from raftcore.changes import Change
     from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.members.table import MemberRow
     from raftdjango.node.proposals.pending import Proposals, Settled
     from raftdjango.node.raft.leader_facts import LeaderFacts
-    from raftdjango.node.members.table import MemberRow
     from raftdjango.node.state import GroupState
     from raftdjango.wire.peer_pb2 import Join
 
@@ -43,7 +43,7 @@ logger = logging.getLogger("raftdjango.node")
 
 
 class MembershipChanges:
-    """Of one group.  Lives on the loop."""
+    """Changes the membership of one group. Used only on the event loop."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class MembershipChanges:
         url: str,
         silent_ms: int,
     ) -> None:
-        """`url` is this node's address. A member that is silent for `silent_ms` counts as absent."""
+        """`url` is this node's address. A member that is silent for `silent_ms` is absent."""
         self._state = state
         self._core = state.core
         self._forming = forming
@@ -67,9 +67,12 @@ class MembershipChanges:
         self._silent_ms = silent_ms
 
     def join(self, name: str, incarnation: bytes, request: Join, settled: Settled) -> None:
-        """Let a machine in; it takes the place of a member of its name that is gone."""
+        """Propose to admit a machine, which replaces an absent member of the same name.
+
+        `settled` is called with the applied entry or with a refusal.
+        """
         me = member_id(name, incarnation)
-        # One that was let in and did not hear of it is expected, too.
+        # A machine that was admitted but missed the response counts as expected, too.
         if request.if_expected and not {me, member_id(name, b"")} & self._forming.rows.keys():
             settled(NodeRefusal(Reason.UNAVAILABLE, f"{name} is not expected"))
         elif why := self._why_not_admitted(me, request.level or MEMBERS_LEVEL):
@@ -77,42 +80,43 @@ class MembershipChanges:
         else:
             for difference in differences(name, request.versions):
                 logger.warning("%s", difference)
-            # One that was let in before and asks again stays what it is.
+            # A machine that was admitted before and asks again keeps its role.
             role = MemberRole.OBSERVER if request.observer else MemberRole.UNCHANGED
             change = ChangeMember(me, request.url.rstrip("/"), incarnation, role)
             self._proposals.submit_own(change, settled)
 
     def _why_not_admitted(self, joining: str, level: int) -> str:
-        """Why this machine cannot be let in now; empty where it can."""
+        """Return why this machine cannot join now, or "" if it can."""
         state, name = self._state, member_name(joining)
         if not state.cluster_id:
             return "there is no cluster yet: start its first nodes without --join"
         if state.level < MEMBERS_LEVEL:
             return (
-                f"the cluster is of level {state.level}, and machines can join from level {MEMBERS_LEVEL} "
-                "on: have the newest release on every member, and all of them running for a few seconds"
+                f"the cluster is of level {state.level}, and machines can join from level "
+                f"{MEMBERS_LEVEL} on: have the newest release on every member, and all of them "
+                "running for a few seconds"
             )
         if level < state.level:
             return (
-                f"the cluster is of level {state.level}, and the release of raftdjango on this machine knows "
-                f"{level} at most: install the one that the members have"
+                f"the cluster is of level {state.level}, and the release of raftdjango on this "
+                f"machine knows {level} at most: install the one that the members have"
             )
         status = self._core.status(monotonic_ms())
         if joining in status.removed:
             return (
-                f"this machine was removed from the cluster as {name}: move its DATA_DIR away, and it can "
-                "join as a new one"
+                f"this machine was removed from the cluster as {name}: move its DATA_DIR away, "
+                "and it can join as a new one"
             )
         if joining in status.membership.voters:
             return (
-                f"{name} has a vote and has lost its log, and with it what it voted: move its DATA_DIR and "
-                "database file away, and it can join as a new machine"
+                f"{name} has a vote and has lost its log, and with it what it voted: move its "
+                "DATA_DIR and database file away, and it can join as a new machine"
             )
         former = self._forming.members.get(name)
         if former is not None and former.node_id != joining and self._is_heard(status, former):
             return (
-                f"{name} is a member already and answers at {former.url}: stop it first, or give this "
-                "machine another NODE_ID"
+                f"{name} is a member already and answers at {former.url}: stop it first, or give "
+                "this machine another NODE_ID"
             )
         return ""
 
@@ -128,9 +132,10 @@ class MembershipChanges:
         )
 
     def announce_address(self) -> None:
-        """Tell the others where this node is called now, if they do not know.
+        """Send this node's URL to the other members if the table of members has another one.
 
-        All of them, since one that moved may not hear of the leader: it can call, and is not called.
+        It goes to all of them because a node that has moved may not know the leader: it can call
+        the others, but their calls do not reach it.
         """
         me = self._forming.rows.get(self._state.node_id)
         if me is not None and me.url != self._url and self._state.level >= MEMBERS_LEVEL:
@@ -140,20 +145,20 @@ class MembershipChanges:
                     self._send(member.node_id, facts)
 
     def on_address(self, member: str, url: str) -> None:
-        """A member is called there now."""
+        """Propose to store the URL that a member has announced, if it is new."""
         known = self._forming.rows.get(member)
         if known is not None and known.url != url:
             self._proposals.submit_own(ChangeMember(member, url))
 
     def lead(self, status: Status) -> None:
-        """As the leader, make the next change; called now and then."""
+        """As the leader, make the next change that the table of members asks for, if any."""
         if status.membership_pending or status.transferring or self._state.level < MEMBERS_LEVEL:
             return
         for change in self._needed_changes(status):
             try:
                 self._core.change_membership([change], monotonic_ms())
             except (ChangeRefused, NotLeader) as refusal:
-                # Most often a learner that has not caught up yet.
+                # Most often the reason is a learner that has not caught up yet.
                 logger.debug("%s was refused: %s", change, refusal)
                 continue
             logger.info("The members change: %s %s", type(change).__name__, change.id)
@@ -179,7 +184,7 @@ class MembershipChanges:
                 yield Promote(name)
 
     def _can_spare(self, status: Status, voter: str) -> bool:
-        """Whether the other voters that answer are a majority without this one."""
+        """Return whether enough of the other voters answer to be a majority without this one."""
         others = [member for member in status.members if member.voter and member.id != voter]
         heard = [
             member

@@ -60,7 +60,7 @@ class FactsExchange:
         self._snapshots_needed: list[SendSnapshot] = []
 
     def on_snapshot_needed(self, effect: SendSnapshot) -> None:
-        """Note a member that needs compacted entries. The next facts tell it to fetch a snapshot."""
+        """Note a member that needs compacted entries. The next facts tell it to get a snapshot."""
         self._snapshots_needed.append(effect)
 
     def send(self, status: Status) -> None:

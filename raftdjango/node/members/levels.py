@@ -1,8 +1,8 @@
 """Raises the cluster's level, which says what entries may mean while members run mixed releases.
 
-About once a second, every node tells the leader the highest level that it supports. When all members
-have recently reported a level above the cluster's, the leader proposes an entry that raises it. The
-level never falls. A release that reports no level supports level 1.
+About once a second, every node tells the leader the highest level that it supports. When all
+members have recently reported a level above the cluster's, the leader proposes an entry that raises
+it. The level never falls. A release that reports no level supports level 1.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""A write's way through a node: proposed, passed on to the leader, appended, answered."""
+"""The way of a write through the nodes: proposed, forwarded to the leader, appended, answered."""

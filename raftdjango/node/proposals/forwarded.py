@@ -1,4 +1,4 @@
-"""Other nodes' proposals at the node that leads: append, or say why not, or keep them for a while."""
+"""The leader's handling of proposals that other nodes have forwarded to it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _RESULTS = {
 
 
 class Forwards:
-    """Those that came, and those that wait for a lock.  Lives on the loop."""
+    """Appends forwarded proposals, or holds them back for a lock. Used only on the event loop."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class Forwards:
         send: Callable[[str, ForwardAnswer], None],
         queue: Callable[[str, ForwardAnswer], None],
     ) -> None:
-        """`append(proposal_id, command)` appends as the leader; `send` and `queue` are the transport's."""
+        """`append(proposal_id, command)` appends as the leader. The others are the transport's."""
         self._state = state
         self._append = append
         self._send = send
@@ -49,22 +49,22 @@ class Forwards:
         return len(self._held)
 
     def receive(self, sender: str, item: Forward) -> None:
-        """Append a peer's proposal and tell it where, or why not."""
+        """Append a peer's proposal, and answer with its index or the reason for a refusal."""
         state = self._state
         placement: Placement = NotAppended.BUSY
         if not state.stopping or state.role is Role.LEADER:
             placement = self._append(item.proposal_id, item.command)
         if placement is NotAppended.HELD and self._hold(sender, item):
-            return  # Answered once it is appended.
+            return  # The peer gets its answer when the proposal is retried or sent back.
         self._answer(sender, item.proposal_id, placement)
 
     def retry(self, proposal_id: bytes) -> None:
-        """What this one has waited for is over: append it, if it is here."""
+        """Try again to append this proposal, if it is held back here."""
         if held := self._pop(proposal_id):
             self.receive(*held)
 
     def send_back(self, proposal_id: bytes) -> None:
-        """This one has waited long enough: tell its node that it is not appended, if it is here."""
+        """If this proposal is held back here, drop it and tell its node that a lock kept it out."""
         if held := self._pop(proposal_id):
             self._answer(held[0], proposal_id, NotAppended.LOCKED)
 
@@ -74,7 +74,7 @@ class Forwards:
         return held
 
     def retry_all(self) -> None:
-        """Role or term changed: append them, or name the node that may."""
+        """Append or refuse all held-back proposals, after a change of role or term."""
         for proposal_id in list(self._held):
             self.retry(proposal_id)
 
@@ -83,14 +83,14 @@ class Forwards:
             self._send(sender, ForwardAnswer(proposal_id=proposal_id, result=_RESULTS[placement]))
         else:
             index, term = placement
-            # It leaves with the entry.
+            # Queued, the answer is sent together with the new entry.
             self._queue(
                 sender,
                 ForwardAnswer(proposal_id=proposal_id, result=_ACCEPTED, index=index, term=term),
             )
 
     def _hold(self, sender: str, item: Forward) -> bool:
-        """Keep it for later; False if there is no room.  A repeat takes none."""
+        """Hold a proposal back, or return False if too many are held. A duplicate always fits."""
         if item.proposal_id not in self._held:
             size = self._bytes + len(item.command)
             if len(self._held) >= HELD_FORWARDS_MAX or (self._held and size > HELD_BYTES_MAX):

@@ -1,9 +1,10 @@
-"""The leader's side of proposals: append each id once, and say where it is.
+"""Appends proposals to the leader's log, and avoids appending the same one twice.
 
-A sender repeats itself when an answer is late.  The applier meets a repeated id with the stored
-outcome, so a repeat costs an entry and nothing more; while the first is on its way it does not even
-cost that.  Once it is applied, a repeat must become an entry again: the node that asks has not met the
-first (it was restarted, or the worker has changed nodes), and only an entry brings it the outcome.
+A node sends a proposal again when the answer is late. A duplicate entry is harmless, because the
+applier answers it with the stored outcome. While the first entry is not applied yet, the leader
+only repeats its index. Afterwards a duplicate must be appended again: the node that sends it has
+missed the first entry's outcome (it was restarted, or the worker has changed nodes), and learns an
+outcome only by applying an entry.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ PROPOSAL_ID_BYTES_MAX = 64
 
 
 class Proposer(Protocol):
-    """`RaftCore`, as far as it is needed here."""
+    """The part of `RaftCore` that `Intake` uses."""
 
     def propose(self, data: bytes, now_ms: int) -> tuple[int, int]: ...
 
 
 class Intake:
-    """Appends commands on the leader."""
+    """Checks proposals and appends them to the leader's log."""
 
     def __init__(
         self,
@@ -38,9 +39,9 @@ class Intake:
         now_ms: Callable[[], int],
         admit: Callable[[bytes, bytes], NotAppended | None] = lambda proposal_id, command: None,
     ) -> None:
-        """`overloaded()`: whether a queue behind the log is full.
+        """`overloaded()` says whether too many entries wait for the log writer or the applier.
 
-        `admit(proposal_id, command)` says why locks keep a proposal out, or returns None.
+        `admit(proposal_id, command)` returns the reason why a lock keeps a proposal out, or None.
         """
         self._core = core
         self._command_bytes_max = command_bytes_max
@@ -50,7 +51,7 @@ class Intake:
         self._recent: dict[bytes, tuple[int, int]] = {}
 
     def append(self, proposal_id: bytes, command: bytes) -> Placement:
-        """Append, unless this term already has the id."""
+        """Append a proposal unless it is already on its way in this term, and return its place."""
         if recent := self._recent.get(proposal_id):
             return recent
         if len(command) > self._command_bytes_max or len(proposal_id) > PROPOSAL_ID_BYTES_MAX:
@@ -71,11 +72,11 @@ class Intake:
         return placed
 
     def applied(self, proposal_id: bytes) -> None:
-        """Its entry is applied: see above."""
+        """Forget a proposal whose entry is applied, so that a duplicate is appended again."""
         self._recent.pop(proposal_id, None)
 
     def forget(self) -> None:
-        """Role or term changed: what an earlier term appended may have been replaced since."""
+        """Forget all proposals at a change of role or term, which may overwrite their entries."""
         self._recent.clear()
 
     def _remember(self, proposal_id: bytes, placed: tuple[int, int]) -> None:

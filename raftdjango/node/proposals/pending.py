@@ -1,11 +1,11 @@
-"""Proposals of this node's own workers, each kept until this node's own applier meets it.
+"""Keeps the proposals of this node's workers, and retries them, until this node has applied them.
 
-A proposal may be appended more than once, by this node or by leaders it was forwarded to: the id
-makes the applier write it once.  So the only questions here are when to send
-again, which is cheap to answer too often, and what is known at the deadline, which must be exact:
-UNAVAILABLE only if the proposal was never attempts to a core or a transport, else UNCERTAIN.
+A proposal may be appended more than once, by this node or by the leaders that it was forwarded to.
+Its id makes the applier write it only once, so retrying too often costs little. The answer at the
+deadline, however, must be exact: UNAVAILABLE only if the proposal was never handed to a core or a
+transport, else UNCERTAIN.
 
-PendingProposal costs an entry in a dictionary, never a thread.
+A waiting proposal costs an entry in a dictionary, never a thread.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 SWEEP_S = 0.05
-"""How often deadlines and repeats are looked at, while anything waits."""
+"""How often deadlines and retries are checked."""
 BUSY_RETRY_S = 0.05
-"""After a refusal; each wait is drawn between this and twice this."""
+"""The delay of a retry after a refusal. Each delay is drawn between this and twice this."""
 ANSWER_RETRY_S = 1.0
-"""Without an answer from the leader; likewise, and longer for large commands."""
+"""The same for a retry when the leader does not answer. Large commands get more time."""
 ANSWER_BYTES_PER_S = 4 * 1024 * 1024
 
 
 class Reason(IntEnum):
-    """Why there is no verdict; the numbers are those of the local channel."""
+    """The reasons for a refusal, numbered as on the worker socket."""
 
     UNAVAILABLE = worker_pb2.Refusal.UNAVAILABLE
     UNCERTAIN = worker_pb2.Refusal.UNCERTAIN
@@ -56,7 +56,7 @@ class Reason(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeRefusal:
-    """A proposal's end without a verdict."""
+    """The result of a request that the node could not complete, such as a proposal's timeout."""
 
     reason: Reason
     message: str
@@ -65,39 +65,40 @@ class NodeRefusal:
 Refusal = NodeRefusal
 
 OWN_TIMEOUT_S = 10.0
-"""Of what the node proposes itself; what is still wanted then is proposed again."""
+"""The timeout of the node's own proposals. If one is still needed then, it is proposed again."""
 
 Settled = Callable[["Applied | NodeRefusal"], None]
-"""Called once, on the loop."""
+"""A callback for the result of a proposal. It is called once, on the event loop."""
 
 
 @dataclass(slots=True, eq=False)
 class PendingProposal:
-    """A proposal that is not settled.  Invariant: index > 0 implies term > 0 and left."""
+    """A proposal without a result yet. If `index` is not 0, `term` is not 0 and it `was_sent`."""
 
     proposal_id: bytes
     command: bytes
     deadline: float
     settled: list[Settled] = field(default_factory=list)
     internal: bool = False
+    """Whether the node itself has proposed it."""
     may_send_back: bool = False
-    """Whether its worker would rather be told that it is locked out than have it sent again."""
+    """Whether its worker wants a refusal, instead of a retry, when a lock keeps it out."""
     attempts: int = 0
-    """How often it was attempts to a core or a transport, and is not known to have been refused."""
+    """How often it was handed to a core or a transport, less the attempts known to have failed."""
     term: int = 0
-    """Term in which it was last appended or sent; 0: no leader has it as far as is known."""
+    """The term in which it was last appended or sent, or 0 if no leader is known to have it."""
     index: int = 0
-    """Where the leader of `term` put it; 0: not known."""
+    """The index at which the leader of `term` appended it, or 0 if that is unknown."""
     retry_at: float = 0.0
 
     @property
     def was_sent(self) -> bool:
-        """Handed over at least once: from then on the outcome is uncertain."""
+        """Whether some leader may have appended it, which makes a timeout uncertain."""
         return self.attempts > 0
 
 
 class Proposals:
-    """The node's unsettled proposals.  Lives on the loop."""
+    """The proposals of this node that have no result yet. Used only on the event loop."""
 
     def __init__(
         self,
@@ -122,29 +123,29 @@ class Proposals:
         self._waiting: dict[bytes, PendingProposal] = {}
         self._by_index: dict[int, bytes] = {}
         self._own: dict[Body, bytes] = {}
-        """What `submit_own` waits for, and under which id."""
+        """The proposal ids of the commands from `submit_own` that are pending."""
         self._bytes = 0
         self._settled_term = 0
         self._open = False
         self.closed: NodeRefusal | None = None
-        """Why this node takes no more writes; None while it does."""
+        """The refusal that new proposals get; None while the node accepts them."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes of unsettled commands."""
+        """The total size of the pending commands."""
         return self._bytes
 
     def open(self) -> None:
-        """The cluster has formed: let go what has waited for it."""
+        """Begin to send the workers' proposals, which have waited for the cluster to form."""
         if not self._open:
             self._open = True
             self.place_unsent()
 
     def close(self, refusal: NodeRefusal) -> None:
-        """Take nothing more; what was never sent is refused, the rest is still waited for."""
+        """Refuse new proposals and those that were never sent. Keep waiting for the others."""
         self.closed = refusal
         for waiting in [w for w in self._waiting.values() if not w.was_sent]:
             self._settle(waiting, refusal)
@@ -159,10 +160,11 @@ class Proposals:
         internal: bool = False,
         may_send_back: bool = False,
     ) -> None:
-        """Take a proposal; `settled` is told its end, perhaps before this returns.
+        """Accept a proposal, and call `settled` with its result, perhaps before this returns.
 
-        An id that is waiting already (its worker lost the connection and asks again) gets one more
-        to tell, and the later deadline.  `internal` ones do not wait for the cluster to form.
+        If the id is pending already, because its worker has reconnected and asks again, the
+        proposal gets one more callback and the later deadline. An `internal` proposal does not wait
+        for the cluster to form.
         """
         if waiting := self._waiting.get(proposal_id):
             waiting.settled.append(settled)
@@ -183,9 +185,9 @@ class Proposals:
         self._place(waiting)
 
     def submit_own(self, body: Body, settled: Settled | None = None) -> None:
-        """Propose something of this node's own, once as long as it is waited for.
+        """Propose a command of the node itself, unless an equal one is pending.
 
-        It never expires: a repeat is harmless.
+        The command has no expiry time, because applying it again is harmless.
         """
         if body in self._own and settled is None:
             return
@@ -201,11 +203,11 @@ class Proposals:
         self.submit(proposal_id, command, deadline=deadline, settled=ended, internal=True)
 
     def on_leader(self) -> None:
-        """Leader or term changed.
+        """After a change of leader or term, send the proposals that no leader has.
 
-        What the old leader may have appended is looked for first: the new one's log holds it, or
-        no log does, and applying the new leader's first entry tells which.  Sending it at once
-        would nearly always append it twice.
+        Proposals that the old leader may have appended wait a little. Either the new leader's log
+        has them or they are lost, and applying the new leader's first entry shows which. Sending
+        them at once would nearly always append them twice.
         """
         now = self._now()
         for waiting in self._waiting.values():
@@ -214,7 +216,7 @@ class Proposals:
         self.place_unsent()
 
     def on_applied(self, batch: AppliedBatch) -> None:
-        """The local database shows these entries now."""
+        """Settle the proposals among these applied entries, and resend those that were lost."""
         waiting, by_index = self._waiting, self._by_index
         for applied in batch.applied:
             proposal_id = applied.proposal_id
@@ -241,14 +243,15 @@ class Proposals:
             self.on_not_appended(answer.proposal_id, is_locked=is_locked)
 
     def on_accepted(self, proposal_id: bytes, term: int, index: int) -> None:
-        """The leader of `term` appended it at `index`."""
+        """Note that the leader of `term` has appended the proposal at `index`."""
         waiting = self._waiting.get(proposal_id)
         if waiting is None or term < waiting.term:
             return
         self._forget_place(waiting)
         if index <= self._state.applied_index:
-            # It was applied here before it was asked for here, or lost its place to another.  The
-            # leader's own applier may be behind, so it gets a moment before it is asked again.
+            # This node applied the entry before the proposal was submitted here, or another entry
+            # has taken that index. The leader's own applier may be behind, so wait a moment before
+            # the retry.
             waiting.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
             return
         waiting.term = term
@@ -256,25 +259,25 @@ class Proposals:
         self._by_index[index] = proposal_id
 
     def on_refused(self, proposal_id: bytes, *, too_large: bool = False) -> None:
-        """The node asked did not append it."""
+        """Schedule a retry of a proposal that was not appended, or settle it if it is too large."""
         waiting = self._waiting.get(proposal_id)
         if waiting is None or waiting.index:
             return
         if too_large:
-            # Asked once, the node that says so is the only one that could have it.
+            # After a single attempt, no other node can have appended it.
             self._settle(waiting, _too_large(waiting, certain=waiting.attempts <= 1))
             return
         waiting.term = 0
         waiting.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
 
     def on_not_appended(self, proposal_id: bytes, *, is_locked: bool) -> None:
-        """A peer has answered that it has not appended one of the copies that were sent to it."""
+        """Handle a peer's answer that it has not appended one attempt of this proposal."""
         if (waiting := self._waiting.get(proposal_id)) is not None and not waiting.index:
             waiting.attempts = max(waiting.attempts - 1, 0)
             (self.on_locked if is_locked else self.on_refused)(proposal_id)
 
     def on_locked(self, proposal_id: bytes) -> None:
-        """The leader has sent it back, because another transaction has a lock."""
+        """Settle or retry a proposal that the leader has sent back because of another's lock."""
         waiting = self._waiting.get(proposal_id)
         if waiting is None or waiting.index:
             return
@@ -284,47 +287,47 @@ class Proposals:
             self.on_refused(proposal_id)
 
     def on_undelivered(self, proposal_id: bytes) -> None:
-        """The transport could not carry it; it may have arrived all the same."""
+        """Schedule a retry of a proposal that the transport may or may not have delivered."""
         self.on_refused(proposal_id)
 
     def on_cut_off(self) -> None:
-        """The leader may not have got what it has not answered."""
+        """Schedule a retry of all proposals that the leader has not answered."""
         for waiting in self._waiting.values():
             if waiting.term:
                 self.on_undelivered(waiting.proposal_id)
 
     def sweep(self) -> None:
-        """End what is past its deadline, send again what is due."""
+        """Refuse the proposals whose deadline has passed, and send those whose retry is due."""
         now = self._now()
         for waiting in list(self._waiting.values()):
             if waiting.proposal_id not in self._waiting:
-                continue  # Placing one may end locks, and so place and settle others.
+                continue  # Placing one proposal can release locks, and so place and settle others.
             if now >= waiting.deadline:
                 self._settle(waiting, self._timeout_refusal(waiting))
             elif now >= waiting.retry_at and not self._is_placed(waiting):
                 self._place(waiting)
 
     def place(self, proposal_id: bytes) -> None:
-        """Send this one now, if no leader has it."""
+        """Append or forward this proposal now, unless a leader has it."""
         waiting = self._waiting.get(proposal_id)
         if waiting is not None and not waiting.term:
             self._place(waiting)
 
     def place_unsent(self) -> None:
-        """Send what no leader has."""
+        """Append or forward all proposals that no leader has."""
         for waiting in [w for w in self._waiting.values() if not w.term]:
             if not waiting.term and waiting.proposal_id in self._waiting:  # See `sweep`.
                 self._place(waiting)
 
     def fail_all(self, refusal: NodeRefusal) -> None:
-        """The applier stopped: nothing here will ever be met by it."""
+        """Settle all proposals and refuse new ones, because this node has stopped applying."""
         self.closed = refusal
         for waiting in list(self._waiting.values()):
             result = NodeRefusal(Reason.UNCERTAIN, refusal.message) if waiting.was_sent else refusal
             self._settle(waiting, result)
 
     def _is_placed(self, waiting: PendingProposal) -> bool:
-        """Whether the present leader has it in its log: then it comes, or the term changes."""
+        """Return whether the present leader has appended it, so that no retry is needed."""
         return waiting.index > 0 and waiting.term == self._state.term
 
     def _place(self, waiting: PendingProposal) -> None:
@@ -335,7 +338,8 @@ class Proposals:
         if leader is None:
             return
         if not (waiting.was_sent or waiting.internal) and self._held_up():
-            # It would be made, and this node could not tell: the worker might make it again.
+            # The write would be committed, but this node could not apply and confirm it. The worker
+            # might then repeat it.
             return
         if leader == state.node_id:
             self._on_placed_here(waiting, self._append(waiting.proposal_id, waiting.command))
@@ -353,7 +357,7 @@ class Proposals:
             self.on_locked(waiting.proposal_id)
         elif isinstance(placement, NotAppended):
             waiting.term = waiting.index = 0
-            # What is held back for a lock is placed when that is free.
+            # A held-back proposal is placed when the lock is released, so its retry can be late.
             timeout_s = ANSWER_RETRY_S if placement is NotAppended.HELD else BUSY_RETRY_S
             waiting.retry_at = self._now() + self._jitter(timeout_s)
         else:
@@ -362,7 +366,7 @@ class Proposals:
             self._by_index[waiting.index] = waiting.proposal_id
 
     def _on_displaced(self, proposal_id: bytes, index: int) -> None:
-        """Its place went to another entry: a leader that fell had not spread it."""
+        """Resend a proposal whose index went to another entry after a change of leader."""
         waiting = self._waiting.get(proposal_id)
         if waiting is not None and waiting.index == index:
             waiting.index = waiting.term = 0
@@ -382,7 +386,7 @@ class Proposals:
             try:
                 settled(result)
             except Exception:
-                # One worker's trouble is none of the others'.
+                # One failing callback must not keep the other workers from their results.
                 logger.exception("The end of a proposal could not be told.")
 
     def _timeout_refusal(self, waiting: PendingProposal) -> NodeRefusal:
@@ -409,17 +413,20 @@ class Proposals:
 
 
 def _too_large(waiting: PendingProposal, *, certain: bool) -> NodeRefusal:
-    """Nodes may have different limits: one asked before may have appended what is too large here."""
+    """Return the refusal of a proposal that is too large for the leader.
+
+    It is not `certain` if another node was asked before, since that node may have a higher limit.
+    """
     size = len(waiting.command)
     if certain:
         return NodeRefusal(
             Reason.TOO_LARGE,
-            f"The transaction has {size} bytes, more than TRANSACTION_BYTES_MAX. Nothing was written. Split it "
-            "into several.",
+            f"The transaction has {size} bytes, more than TRANSACTION_BYTES_MAX. Nothing was "
+            "written. Split it into several.",
         )
     return NodeRefusal(
         Reason.UNCERTAIN,
-        f"The transaction is {size} bytes long, too large for the present leader, but another node was "
-        "asked before: it may or may not have been made. Have RAFTDJANGO['TRANSACTION_BYTES_MAX'] the "
-        "same on all nodes.",
+        f"The transaction is {size} bytes long, too large for the present leader, but another "
+        "node was asked before: it may or may not have been made. Have "
+        "RAFTDJANGO['TRANSACTION_BYTES_MAX'] the same on all nodes.",
     )

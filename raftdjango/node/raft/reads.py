@@ -1,9 +1,11 @@
-"""Reading at least as fresh as the moment of asking, on any node.
+"""Fresh reads: waits until the local database shows all that was committed when the read began.
 
-`IndexReads` asks the core, which has the leader prove by a round of heartbeats that it still leads
-(thesis section 6.4): nothing is written.  A leader of a release that does not know the question is
-asked by `BarrierReads`: an empty entry, waited for until it is applied here.  It is as good, since its
-place in the log is behind everything committed, but costs what a write costs.
+`IndexReads` asks the core for a read index. The leader proves with a round of heartbeats that it
+still leads (thesis section 6.4), and nothing is written.
+
+A leader of an old release ignores that request. `BarrierReads` then proposes an empty entry and
+waits until this node has applied it. That is just as safe, since the entry follows all committed
+ones, but it costs as much as a write.
 """
 
 from __future__ import annotations
@@ -31,25 +33,25 @@ logger = logging.getLogger("raftdjango.node")
 
 TOO_MANY = NodeRefusal(Reason.BUSY, "too many reads wait for a read index")
 LEGACY_LEADER_S = 60.0
-"""So long a leader that leaves questions unanswered is not asked again."""
+"""How long barrier entries are used with a leader that ignores requests for a read index."""
 
 Refreshed = Callable[["int | NodeRefusal"], None]
-"""Told the applied index, or why there is none."""
+"""A callback that gets the applied index when the database is fresh, or a refusal."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PendingRead:
-    """A read that waits."""
+    """A read that waits for the database to become fresh."""
 
     deadline: float
     refreshed: Refreshed
 
 
 class IndexReads:
-    """The node's reads without an outcome.  Lives on the loop.
+    """The fresh reads that are pending on this node. Used only on the event loop.
 
-    Every refusal of the core's is safe to ask again after, so each is asked again until its deadline:
-    at the next sweep, or as soon as there is another leader.
+    It is safe to retry a read that the core refuses. Each is retried until its deadline: at the
+    next sweep, or as soon as the leader changes.
     """
 
     def __init__(
@@ -60,7 +62,7 @@ class IndexReads:
         read_index: Callable[[], int],
         held_up: Callable[[], str],
     ) -> None:
-        """`read_index` begins a read in the core, and returns the number that its outcome will have.
+        """`read_index` begins a read in the core, and returns the id that its outcome will have.
 
         `held_up` names the process that keeps the applier waiting, or returns "".
         """
@@ -70,12 +72,13 @@ class IndexReads:
         self._now = state.now
         self._held_up = held_up
         self._asked: dict[int, PendingRead] = {}
-        """By the core's number."""
+        """The reads that the core is working on, by their id."""
         self._parked: list[PendingRead] = []
+        """The reads that wait for a retry."""
         self._open = False
         self._closed: NodeRefusal | None = None
         self._last_unanswered: tuple[str | None, int] | None = None
-        """Leader and term of the last question that was not answered."""
+        """The leader and term of the last request that got no answer."""
         self._legacy_leader: tuple[str | None, int] | None = None
         self._legacy_until = 0.0
 
@@ -83,12 +86,12 @@ class IndexReads:
         return len(self._asked) + len(self._parked)
 
     def open(self) -> None:
-        """The cluster has formed: before that, no answer would be of it."""
+        """Begin to serve reads, which have waited for the cluster to form."""
         self._open = True
         self._ask_parked()
 
     def close(self, refusal: NodeRefusal) -> None:
-        """Nothing will be answered any more: the node stops, or has stopped applying."""
+        """Refuse all pending and future reads, because the node stops or no longer applies."""
         self._closed = refusal
         waiters = [*self._asked.values(), *self._parked]
         self._asked, self._parked = {}, []
@@ -96,7 +99,10 @@ class IndexReads:
             _answer(waiter, refusal)
 
     def refresh(self, *, deadline: float, refreshed: Refreshed, by_entry: bool = False) -> None:
-        """See `FreshReads`."""
+        """Call `refreshed` when the local database shows all that is committed now.
+
+        With `by_entry`, also append an entry, which advances the cluster time in the database.
+        """
         if self._closed is not None:
             refreshed(self._closed)
         elif by_entry:
@@ -107,13 +113,13 @@ class IndexReads:
             self._ask(PendingRead(deadline, refreshed))
 
     def on_outcomes(self, outcomes: Sequence[ReadReady | ReadRefused]) -> None:
-        """The core tells what became of reads; those that shared a question come together."""
+        """Answer or park the reads that the core has finished. Reads of one round come together."""
         unanswered = False
         for outcome in outcomes:
             waiter = self._asked.pop(outcome.read_id, None)
             if isinstance(outcome, ReadReady):
                 self._last_unanswered = None
-                if waiter is not None:  # else its deadline has passed
+                if waiter is not None:  # Otherwise its deadline has passed.
                     _answer(waiter, max(outcome.index, self._state.applied_index))
                 continue
             unanswered = unanswered or outcome.reason == "no answer"
@@ -127,12 +133,12 @@ class IndexReads:
             self._on_unanswered()
 
     def on_leader(self) -> None:
-        """Leader or term changed."""
+        """Retry the parked reads after a change of leader or term."""
         self._last_unanswered = None
         self._ask_parked()
 
     def sweep(self) -> None:
-        """End what is past its deadline, ask again what was refused."""
+        """Refuse the reads whose deadline has passed, and retry the parked ones."""
         now = self._now()
         late = [number for number, waiter in self._asked.items() if now >= waiter.deadline]
         ended = [self._asked.pop(number) for number in late]
@@ -157,9 +163,10 @@ class IndexReads:
             self._asked[self._read_index()] = waiter
 
     def _on_unanswered(self) -> None:
-        """Once may mean that the leader is gone; twice in a term, that it does not understand.
+        """Switch to barrier entries if the same leader leaves two requests in a row unanswered.
 
-        For an election comes before the second time.
+        The first time, the leader may be dead. But then an election would come before the second
+        time, so this leader must be of a release that does not know the request.
         """
         asked = self._state.leader, self._state.term
         if self._last_unanswered == asked:
@@ -181,7 +188,8 @@ class IndexReads:
             if behind > 0
             else "this node leads, but no majority of the others has confirmed it"
             if state.leader == state.node_id
-            else f"the leader, {state.leader}, did not answer, or could not prove that it still leads"
+            else f"the leader, {state.leader}, did not answer, or could not prove that it "
+            "still leads"
         )
         return f"Node {state.node_id} could not be brought up to date in time: {why}."
 
@@ -190,12 +198,12 @@ def _answer(waiter: PendingRead, result: int | NodeRefusal) -> None:
     try:
         waiter.refreshed(result)
     except Exception:
-        # One worker's trouble is none of the others'.
+        # One failing callback must not keep the other workers from their results.
         logger.exception("The end of a read could not be told.")
 
 
 class BarrierReads:
-    """One round in flight and one queued, shared by all reads that wait."""
+    """Fresh reads by empty entries. All waiting reads share one round in flight and one queued."""
 
     def __init__(
         self,
@@ -212,11 +220,15 @@ class BarrierReads:
         self._queued_deadline = 0.0
 
     def refresh(self, *, deadline: float, refreshed: Refreshed) -> None:
-        """As `FreshReads` has it.  A waiter whose deadline is nearer than its round's waits with the round."""
+        """Call `refreshed` when a barrier entry that is proposed after this call is applied here.
+
+        A round lasts until the latest deadline of its reads, so a refusal can come after
+        `deadline`.
+        """
         if len(self._queued) >= REFRESHES_MAX:
             refreshed(TOO_MANY)
             return
-        # A round under way may have been appended before a write that the caller knows of.
+        # The round in flight may precede a write that the caller knows of, so join the next one.
         self._queued.append(refreshed)
         self._queued_deadline = max(self._queued_deadline, deadline)
         if not self._in_flight:
@@ -234,7 +246,7 @@ class BarrierReads:
 
     def _finish_round(self, result: Applied | NodeRefusal) -> None:
         waiters, self._in_flight = self._in_flight, []
-        # Not even "uncertain" leaves a doubt here: nothing was to be written.
+        # A barrier writes nothing, so an uncertain outcome only means that the read has failed.
         answer = (
             NodeRefusal(Reason.UNAVAILABLE, "No read index: no majority answered in time.")
             if isinstance(result, NodeRefusal) and result.reason is Reason.UNCERTAIN

@@ -1,1 +1,1 @@
-"""Copies of the database, from a member that has it to one that has lost it."""
+"""Whole database files on their way between nodes. Messages and operators call them copies."""

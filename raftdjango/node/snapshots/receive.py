@@ -1,10 +1,12 @@
-"""Takes a copy of another member's database, where the log alone cannot make this one complete.
+"""Fetches and installs another member's snapshot when the log cannot complete this database.
 
-A database is lost, a member was away for so long that the others have forgotten what it lacks, or a machine
-joins, which is let in first.
-First the log is made to go on from the copy, then the copy comes into the database file, in one
-transaction: workers may have it open.  If this process ends in between, the next start finds a
-database that ends before the log begins, and takes another copy.
+That is needed when the database was lost, when the others have compacted entries that this node
+lacks, and when a machine joins. A joining machine first asks to become a member.
+
+Installing has two steps. First the log is adjusted to continue from the snapshot. Then the snapshot
+is copied into the database file, in one transaction, because workers may have that file open. If
+the process dies between the steps, the next start finds a database that ends before the log begins,
+and fetches a snapshot again.
 """
 
 from __future__ import annotations
@@ -57,20 +59,22 @@ logger = logging.getLogger("raftdjango.node")
 
 RESPONSE_TIMEOUT_S = 10.0
 ASK_AGAIN_S = 0.5
-"""While a peer is making its copy, and between rounds in which no peer had one."""
+"""The pause between two requests while a peer creates its snapshot, and between two rounds over all
+peers.
+"""
 PROGRESS_S = 5.0
 LOCK_WAIT_S = 2.0
-"""For the write lock, beyond the time that workers have to give way."""
+"""How long to wait for SQLite's write lock, in addition to the time that workers have to yield."""
 PEER_TIMEOUT_S = 15.0
-"""After so long without a piece another peer is asked: one that is frozen takes its time to fail."""
+"""After this long without a piece, the next peer is asked. A frozen peer takes long to fail."""
 
 
 class UnusableSnapshot(Exception):
-    """This peer gives no copy that would do; says why."""
+    """This peer cannot provide a usable snapshot. The message says why."""
 
 
 class SnapshotReceiver:
-    """One group's.  `fetch` and `install` are for a thread; `stop` ends `fetch` soon."""
+    """Fetches and installs one snapshot. `fetch` and `install` block, so run them in a thread."""
 
     def __init__(
         self,
@@ -82,9 +86,10 @@ class SnapshotReceiver:
         join: Join | None = None,
         members: Iterable[MemberRow] = (),
     ) -> None:
-        """An older copy than of `index_min` would not do.  `join`: this machine is no member yet.
+        """The snapshot must be as of `index_min` or later. Pass `join` if this node is no member.
 
-        `members` are asked after the nodes of the settings, which may lack those that joined later.
+        The nodes in the settings are asked first, then `members`, which also has the machines that
+        joined later.
         """
         nodes = [*settings.nodes.items(), *((member_name(row.node_id), row.url) for row in members)]
         self._database = database
@@ -105,27 +110,31 @@ class SnapshotReceiver:
             group, settings.node_id, settings.nodes, identity.incarnation, identity.cluster_id
         )
         self._meta: SnapshotMeta | None = None
-        """Of the copy that is here."""
+        """The index, term and membership of the snapshot, once it is downloaded."""
         self.is_too_old = False
-        """Whether `install` has dropped the copy, since workers would have gone back in time."""
+        """Whether `install` discarded the snapshot, because workers would have seen older data."""
         self._stop = threading.Event()
 
     def stop(self) -> None:
-        """Give up."""
+        """Make `fetch` return soon. Any thread may call this."""
         self._stop.set()
 
     def fetch(self) -> bool:
-        """Ask one peer after the other until a copy is here; False: told to stop before, or not expected."""
+        """Ask the peers in turn until a snapshot is downloaded.
+
+        Return False after `stop`, or if this node joins only if expected and no peer admits it.
+        """
         if self._join is None:
             logger.warning(
-                "%s needs a copy of another node's database. Asking them for one as of index %d or later.",
+                "%s needs a copy of another node's database. Asking them for one as of index %d "
+                "or later.",
                 self._database,
                 self._index_min,
             )
         elif not self._join.if_expected:
             logger.info(
-                "Asking %s to let this machine join their cluster. Where there is none yet, start its "
-                "first nodes without --join.",
+                "Asking %s to let this machine join their cluster. Where there is none yet, "
+                "start its first nodes without --join.",
                 ", ".join(peer.node_id for peer in self._peers),
             )
         logged: dict[Peer, str] = {}
@@ -157,7 +166,10 @@ class SnapshotReceiver:
         return False
 
     def _is_removed(self, refusal: CallRefused) -> bool:
-        """Whether a peer that knows of this machine's time as a member says that it is none."""
+        """Return whether the refusal proves that this node was removed from the cluster.
+
+        It does if the peer is of this cluster and has applied at least `index_min`.
+        """
         return (
             self._join is None
             and refusal.code in NO_MEMBER
@@ -167,16 +179,16 @@ class SnapshotReceiver:
         )
 
     def install(self, applied_index: int = 0) -> None:
-        """Put the copy that is here in the place of the database; neither may be in use by this process.
+        """Replace the database with the downloaded snapshot. The group must be closed.
 
-        `shown`: the last entry that this node has applied.  Harmless when called again, also after a failure,
-        such as `Locked`: another program keeps the write lock.
+        `applied_index` is the last entry that this node has applied. Raise `Locked` if another
+        program keeps SQLite's write lock. It is safe to call this again, also after an error.
         """
         if not self._path.exists():
             return
         with closing(WriteAheadLog.open(self._group_dir / "log")) as log:
             align(log, self._meta)
-            # No further than `shown`: later entries may never be committed.
+            # Go no further than `applied_index`: later entries may never be committed.
             last = min(applied_index, log.last_index)
             if self._meta is not None and self._meta.index < last:
                 self.is_too_old = not (
@@ -188,13 +200,17 @@ class SnapshotReceiver:
         forget_stop_index(self._group_dir)
         source = sqlite3.connect(f"{self._path.as_uri()}?immutable=1", uri=True)
         with closing(source), closing(open_database(self._database)) as target:
-            # Durably: the log lacks these entries, and a peer may need this node's vote to give them again.
+            # The copy must be durable, since the log lacks these entries. A peer could send them
+            # again only as the leader, and may need this node's vote to become that.
             copy_into(target, source, partial(applier_waits, self._group_dir), self._lock_wait_s)
         mark_replaced(self._group_dir)
         remove_database(self._path)
 
     def _catch_up(self, log: WriteAheadLog, last: int) -> bool:
-        """Apply to the copy what this node has applied while it came; False if that fails, as a restore does."""
+        """Apply to the snapshot the entries that this node has applied during the download.
+
+        Return False if that fails, as it does when one of the entries is a restore.
+        """
         with closing(open_database(self._path)) as copy:
             try:
                 applier = Applier(copy)
@@ -203,12 +219,13 @@ class SnapshotReceiver:
             except EnvironmentFault as fault:
                 logger.warning("The copy cannot catch up with %s: %s", self._database, fault)
                 return False
-            # Unlike closing, this fails if the file does not get all that is in SQLite's write-ahead log.
+            # Unlike closing, this raises if SQLite cannot move its whole write-ahead log into the
+            # file.
             copy.execute("PRAGMA journal_mode = DELETE")
         return True
 
     def _fetch(self, peer: Peer) -> SnapshotMeta | None:
-        """Bring a peer's copy to the path, durable or not; None: told to stop."""
+        """Download this peer's snapshot and return its metadata, or None after `stop`."""
         if self._join is not None:
             self._request_membership(peer, self._join)
         caller = Caller(RESPONSE_TIMEOUT_S, peer, self._signer)
@@ -225,7 +242,7 @@ class SnapshotReceiver:
         except OSError as error:
             if not is_full(error, self._group_dir):
                 raise
-            # The next attempt begins by waiting for room.
+            # The next attempt begins by waiting for free space.
             raise UnusableSnapshot("this machine's disk is full") from error
         finally:
             caller.stop()
@@ -239,7 +256,7 @@ class SnapshotReceiver:
         return meta
 
     def _download(self, caller: Caller, head: CopyPart) -> bool:
-        """Write the pieces of a copy to the path; False: told to stop."""
+        """Write the pieces of a snapshot to the local file. Return False after `stop`."""
         digest, offset, logged_at = hashlib.sha256(), 0, time.monotonic()
         with self._path.open("wb") as file:
             while offset < head.size:
@@ -249,7 +266,9 @@ class SnapshotReceiver:
                 if not part.data:
                     raise UnusableSnapshot("it ends too early")
                 file.write(part.data)
-                os.fsync(file.fileno())  # Piece by piece: other groups' logs use this disk.
+                # Sync each piece, since one large sync would stall the logs of other groups on this
+                # disk.
+                os.fsync(file.fileno())
                 digest.update(part.data)
                 offset += len(part.data)
                 if time.monotonic() - logged_at > PROGRESS_S:
@@ -262,7 +281,10 @@ class SnapshotReceiver:
         return True
 
     def _wait_for_space(self, size: int) -> bool:
-        """Until a copy of this size fits, and once more on its way into the database; False: told to stop."""
+        """Wait until the snapshot fits twice: as a file, and on its way into the database.
+
+        Return False after `stop`.
+        """
         remove_database(self._path)
         folders = self._group_dir, self._database.resolve().parent
         has_warned = False
@@ -275,7 +297,7 @@ class SnapshotReceiver:
         return True
 
     def _request_membership(self, peer: Peer, join: Join) -> None:
-        """Become a member by way of this peer; remembered, so that it is asked once."""
+        """Ask this peer to admit this machine, and save the id of its cluster."""
         join.versions.update(versions())
         join.level = LEVEL
         path = members_path(self._identity.group)
@@ -298,7 +320,10 @@ class SnapshotReceiver:
             logger.warning("%s", difference)
 
     def _ask(self, caller: Caller, wanted: CopyPart) -> CopyPart:
-        """One piece; a connection that breaks is tried again, from where it was."""
+        """Send one request and return the response.
+
+        The request for a piece is retried if the connection breaks, so that the download resumes.
+        """
         request = Batch(copy=wanted).SerializeToString()
         give_up_at = time.monotonic() + PEER_TIMEOUT_S
         while True:

@@ -1,7 +1,8 @@
-"""Makes a copy of this node's database for a member that needs one, and gives it in pieces.
+"""Creates a snapshot of this node's database for a member that needs one, and serves it in pieces.
 
-The copy is one moment's, made by SQLite's backup interface from a read snapshot, with pauses: writes
-go on meanwhile.  It is kept open under no name, so that nothing of it outlives this process.
+SQLite's backup interface copies the database from within one read transaction, with pauses, so
+writes continue meanwhile. The file is then unlinked and kept open, so that it cannot outlive this
+process.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ class _OpenSnapshot:
 
 
 class SnapshotSender:
-    """Of one group's database: one at a time, until no member has asked for a while.
+    """Keeps at most one snapshot of a group's database, until no member has asked for a while.
 
-    `part` is called by several threads, `sweep` on the loop.
+    Request threads call `part`. The event loop calls the other methods.
     """
 
     def __init__(self, database: Path, group_dir: Path, core: RaftCore) -> None:
@@ -59,14 +60,18 @@ class SnapshotSender:
         self._is_making = False
         self._snapshot: _OpenSnapshot | None = None
         self._refusal = ""
-        """Why the last one could not be made; for the next node that asks."""
+        """Why the last snapshot could not be created. The next request gets this as its answer."""
         self._asked_at = 0.0
         self._closed = False
         for leftover in group_dir.glob("copy.*"):
             leftover.unlink()
 
     def part(self, request: CopyPart) -> CopyPart:
-        """x"""
+        """Return a piece of the named snapshot, or without a name the description of a snapshot.
+
+        If there is no snapshot as of `request.index_min` or later, begin to create one and return
+        an empty response: the peer asks again.
+        """
         with self._lock:
             self._asked_at = time.monotonic()
             snapshot = self._snapshot
@@ -91,12 +96,12 @@ class SnapshotSender:
             return CopyPart()
 
     def sweep(self) -> None:
-        """x"""
+        """Drop the snapshot if no member has asked for it for `COPY_IDLE_S`."""
         if self._snapshot is not None and time.monotonic() - self._asked_at > COPY_IDLE_S:
             self._replace(None)
 
     def close(self) -> None:
-        """Give no more."""
+        """Drop the snapshot, and create no more."""
         self._closed = True
         self._replace(None)
 
@@ -104,7 +109,7 @@ class SnapshotSender:
         with self._lock:
             before, self._snapshot = self._snapshot, snapshot
         if before is not None:
-            # Freeing a gigabyte takes a second, in which the loop would miss its heartbeats.
+            # Freeing a gigabyte takes a second, in which the event loop would miss its heartbeats.
             threading.Thread(
                 target=os.close, args=(before.descriptor,), name="raft-copy", daemon=True
             ).start()
@@ -123,7 +128,7 @@ class SnapshotSender:
 
     def _create(self, index_min: int) -> _OpenSnapshot:
         began = time.monotonic()
-        # The log needs room meanwhile: what helps another node must not stop this one.
+        # Leave space for the log: helping another node must not stop this one.
         size = self._database.stat().st_size + LOG_KEPT_BYTES
         if why := shortage([self._path.parent], size, 1):
             raise OSError(why)
@@ -145,19 +150,19 @@ class SnapshotSender:
         return _OpenSnapshot(os.urandom(16), descriptor, size, digest.digest(), meta)
 
     def _back_up(self, index_min: int) -> SnapshotMeta:
-        """Write the database to the path, as of the index of what is returned."""
+        """Copy the database to a file, and return the metadata of that snapshot."""
 
         def go_on(done: int, total: int) -> None:
             if self._closed:
                 raise OSError("this node is being stopped")
 
         with closing(open_database(self._database, for_applier=False)) as source:
-            # Within a transaction the source stands still, or each write would begin the copy anew.
+            # Outside of a transaction, each write to the database would restart the backup.
             source.execute("BEGIN")
             state = read_state(source)
             if state is None or state.applied_index < index_min:
                 raise OSError(f"it is behind index {index_min} itself")
-            # At once: the log may be compacted while the copy is made.
+            # Ask now, because the log may be compacted during the backup.
             meta = self._meta(state.applied_index)
             if meta is None:
                 raise OSError("the log was compacted just now")

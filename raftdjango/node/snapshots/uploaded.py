@@ -1,7 +1,8 @@
-"""Files that members were given to become the database, by an entry that names them.
+"""Receives and keeps the files that are uploaded to replace the database, as by `raftctl restore`.
 
-They come here first: an entry is proposed once a majority has its file on disk.  Such a file stays until it
-is the database, or until its cluster time is over: an entry that comes later has expired on every node.
+The entry that names such a file is proposed only when a majority has the file on disk. A file is
+kept until it has replaced the database, or until the cluster time in its name has passed. An entry
+that comes after that time has expired on every node.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SYNC_BYTES = 64 * 1024 * 1024
-"""Synced as they come: all at the end would take longer than an answer may."""
+"""An upload is synced after this many bytes. One sync at the end would outlast the request."""
 
 
 class _Upload:
-    """The one that is on its way."""
+    """A file that is still being uploaded."""
 
     def __init__(self, path: Path, digest: bytes, sender: bytes) -> None:
         self.path = path
@@ -60,7 +61,7 @@ class _Upload:
 
 
 class GivenFiles:
-    """One group's.  Called by several threads."""
+    """The uploaded files of one group. Several threads may use it."""
 
     def __init__(self, folder: Path, database: Path) -> None:
         self._folder = folder
@@ -71,7 +72,7 @@ class GivenFiles:
             leftover.unlink()
 
     def receive(self, request: CopyPart) -> CopyPart:
-        """A piece of a file; the answer says how much of it is here, or why it cannot be taken."""
+        """Store a piece of a file. The response has the number of bytes so far, or a refusal."""
         with self._lock:
             try:
                 return CopyPart(offset=self._receive(request))
@@ -81,11 +82,11 @@ class GivenFiles:
                 return CopyPart(refusal=str(error))
 
     def find(self, digest: bytes) -> Path | None:
-        """The file of that digest, if all of it is here."""
+        """Return the path of the complete file with this digest, or None."""
         return next(self._folder.glob(f"{digest.hex()}.*.sqlite3"), None)
 
     def sweep(self, time_ms: int) -> None:
-        """Remove what no entry can name any more; `time_ms`: of the last one applied."""
+        """Remove expired files and an idle upload. `time_ms` is that of the last applied entry."""
         for path in self._folder.glob("*.sqlite3"):
             if int(path.name.split(".")[1]) < time_ms:
                 remove_database(path)
@@ -95,7 +96,7 @@ class GivenFiles:
                 self._drop()
 
     def close(self) -> None:
-        """Take no more; what is whole stays."""
+        """Drop an unfinished upload. Complete files stay."""
         with self._lock:
             self._drop()
 
@@ -115,7 +116,7 @@ class GivenFiles:
     def _begin(self, request: CopyPart) -> _Upload:
         if self._upload is not None and self._upload.sender != request.name:
             raise OSError("another file is on its way there; wait until that is over")
-        self._drop()  # Each machine sends one at a time: what came before was given up.
+        self._drop()  # A machine sends one file at a time, so it has given up its earlier upload.
         self._folder.mkdir(mode=0o700, exist_ok=True)
         if why := no_room(self._folder, self._database, request.size):
             raise OSError(why)
@@ -136,15 +137,16 @@ class GivenFiles:
 
 
 def no_room(folder: Path, database: Path, size: int) -> str:
-    """Why a file of this size cannot become the database; empty where it can.
+    """Return a message if there is too little space to restore a file of this size, else "".
 
-    It is there once as it is, once in SQLite's write-ahead log, once in the database; and the log needs some.
+    The file needs its size three times: as an upload, in SQLite's write-ahead log and in the
+    database. The Raft log needs space as well.
     """
     return shortage([folder, database.resolve().parent], 3 * size + LOG_KEPT_BYTES, 1)
 
 
 def keep(path: Path, digest: bytes, until_ms: int) -> None:
-    """Let a whole and synced file be found; it is in the folder already."""
+    """Rename a complete and synced file in the uploads' folder, so that `find` returns it."""
     path.replace(path.with_name(f"{digest.hex()}.{until_ms}.sqlite3"))
     sync_folder(path.parent)
     sync_folder(path.parent.parent)

@@ -1,9 +1,12 @@
-"""Whether this node's database is the same as the others', and what follows if it is not.
+"""Compares this node's database with the other members', and takes it out of service if it differs.
 
-An entry has every node make digests of its tables as of that entry, beside all else, and ask the others for
-theirs.  A node whose table differs from most nodes' leaves service: it takes no writes and gives no copies
-until it has taken another's: by itself where the settings say so.  Such an entry comes on a schedule, when an
-operator wants it, or a node has noticed that another program wrote to its database.
+When a node applies a `Compare` entry, a background thread computes a digest of each table as of
+that entry, and asks the other members for theirs. A node whose digests differ from the majority's
+leaves service: it accepts no writes and serves no snapshots until it has installed another member's
+snapshot. With `AUTO_RESYNC` it fetches that snapshot by itself.
+
+A `Compare` entry is proposed on a schedule, at an operator's request, and when a node notices that
+another program has written to its database.
 """
 
 from __future__ import annotations
@@ -49,22 +52,25 @@ logger = logging.getLogger("raftdjango.node")
 
 BY_HAND = "have it take another's copy: manage.py raftctl resync, on that machine"
 SCHEMA = "(schema)"
-"""Takes the place of a table's name for what is declared."""
+"""The name under which the digest of the schema is listed among those of the tables."""
 KEPT_MAX = 4
-"""Comparisons whose digests are kept for others to ask."""
+"""The number of comparisons whose digests are kept for other nodes to fetch."""
 AT_ONCE_MAX = 2
-"""Each holds a read transaction, which keeps SQLite's write-ahead log from beginning anew."""
+"""The most comparisons that run at once. Each holds a read transaction, which keeps SQLite from
+resetting its write-ahead log.
+"""
 POLL_S = 0.5
 RETRY_S = 900.0
+"""A suspect node proposes another comparison if the last one has no result after this time."""
 RETRY_SOON_S = 10.0
-"""When the other program has written since."""
+"""The shorter delay if the other program has written again, or the cluster's level is too low."""
 HOUR_MS = 3_600_000
 PEER_TIMEOUT_S = 600.0
-"""For the others' digests, which may take them as long as it took this node."""
+"""How long to wait for a peer's digests, which may take as long to compute as this node's."""
 
 
 class Verifier:
-    """One group's."""
+    """Runs the comparisons of one group. The section headings say which thread calls what."""
 
     def __init__(
         self,
@@ -76,7 +82,10 @@ class Verifier:
         fetch_snapshot: Callable[[], None],
         reopen: Callable[[], None],
     ) -> None:
-        """`leave_service(why)` has the group refuse requests until `reopen` or `fetch_snapshot` ends."""
+        """`leave_service(why)` makes the group refuse requests until it is reopened.
+
+        `reopen` reopens it with the same database, and `fetch_snapshot` with another member's.
+        """
         self._state = state
         self._forming = opened.forming
         self._proposals = proposals
@@ -87,15 +96,17 @@ class Verifier:
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._digests: dict[int, Digests | None] = {}
-        """By entry; None: being made."""
+        """This node's digests by the index of the `Compare` entry; None while they are computed."""
         self._stop = threading.Event()
         self._marker = read_marker(opened.group_dir)
         self._foreign_write_after = 0
-        """The last entry before another program wrote: a comparison as of an earlier one says nothing."""
+        """The applied index at another program's last write. Only a later comparison can clear the
+        suspicion.
+        """
         self.differs = ""
-        """Why this node is out of service."""
+        """Why this node is out of service; empty while it serves."""
         self.equal_at = 0
-        """The last entry at which the database was as the others'."""
+        """The index of the last comparison that found this database equal to the others."""
         self._is_resyncing = False
         self._failed = 0, ""
         """The index of the last comparison that failed, and why."""
@@ -105,23 +116,30 @@ class Verifier:
         opened.applier.on_foreign_write = self._on_foreign_write
 
     def start(self) -> None:
-        """Go on from what was known before a restart."""
+        """Act on the divergence marker that the last run has left."""
         if self._marker.differs:
             self._leave_service()
         self._compare_if_suspect()
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Interrupt the running comparisons, and begin no more."""
         self._stop.set()
 
     def tick(self, cluster_time_ms: int) -> None:
-        """Have all compare when it is time; the leader's work, and every node knows when it was done."""
+        """As the leader, propose the scheduled comparison when it is due.
+
+        Followers track the schedule too, so that a new leader does not repeat a comparison.
+        """
         before, self._period = self._period, self._period_at(cluster_time_ms)
         if self._period > before and self._state.role is Role.LEADER and self._others():
             self._propose_comparison()
 
     def answer(self, request: CopyPart) -> CopyPart | None:
-        """What to tell another node or an operator; None: it may have a copy of this database."""
+        """Answer a request for digests or for a resync. Request threads call this.
+
+        Any other request asks for a snapshot: refuse it if this database may be wrong, and
+        otherwise return None.
+        """
         if request.compared:
             return self._answer_digests(request.compared)
         if request.resync:
@@ -132,7 +150,7 @@ class Verifier:
         return CopyPart(refusal=why) if why else None
 
     def _answer_digests(self, index: int) -> CopyPart:
-        """The digests as of this entry; without data while they are made."""
+        """Return the digests as of this entry. An empty response means "ask again"."""
         if self._forming.is_left_out:
             return CopyPart(refusal="it waits to be let into the cluster")
         with self._lock:
@@ -141,7 +159,7 @@ class Verifier:
             if index not in self._digests and (fault := self._state.applier_fault):
                 return CopyPart(refusal=f"it has stopped applying: {fault}")
             if index not in self._digests and index >= self._opened.applier.state.applied_index:
-                return CopyPart()  # It comes to that.
+                return CopyPart()  # This node has yet to apply the entry.
             if index not in self._digests:
                 return CopyPart(refusal=f"it has made no comparison at entry {index}")
             digests = self._digests[index]
@@ -149,7 +167,7 @@ class Verifier:
 
     def _answer_resync(self) -> CopyPart:
         if not self._state.cluster_id:
-            # Its copy comes with its place, and it must not wait for another one.
+            # The node gets a snapshot when it is let in, and must not wait for a second one.
             return CopyPart(refusal="it is in no cluster yet")
         if not self._others():
             return CopyPart(refusal="there is no other member to take a copy from")
@@ -157,12 +175,12 @@ class Verifier:
         return CopyPart()
 
     def _call_on_loop(self, call: Callable[..., None], *arguments: object) -> None:
-        with suppress(RuntimeError):  # The loop is closed: the node has stopped without waiting.
+        with suppress(RuntimeError):  # The node has stopped and closed its event loop.
             self._loop.call_soon_threadsafe(call, *arguments)
 
     @property
     def is_suspect(self) -> bool:
-        """Whether another program has written to the database, and no comparison has told yet what it changed."""
+        """Whether the database awaits a comparison, as it does after another program's write."""
         return self._marker.is_suspect
 
     # -- in the thread that applies ----------------------------------------------------------------
@@ -171,7 +189,10 @@ class Verifier:
         self._call_on_loop(self._mark_suspect, self._opened.applier.state.applied_index)
 
     def _begin(self, index: int) -> None:
-        """The database shows just this entry until this returns."""
+        """Begin a read transaction as of entry `index`, and compare in a new thread.
+
+        The applier applies nothing further until this returns.
+        """
         with self._lock:
             busy = sum(digests is None for digests in self._digests.values())
             if busy >= AT_ONCE_MAX or self._stop.is_set():
@@ -206,16 +227,16 @@ class Verifier:
             self._call_on_loop(self._on_compared, index, different)
 
     def _pause(self) -> None:
-        """Leave the processor to the workers: a comparison is in no hurry."""
+        """Sleep briefly to leave the processor to the workers. Raise if the node is stopping."""
         if self._stop.wait(0.001):
             raise InterruptedError("this node is being stopped")
 
     def _compare(self, index: int, mine: Digests) -> list[str] | None:
-        """Tables in which this node differs from most; None: the digests do not tell."""
+        """Return the tables in which this node differs from the majority, or None if undecided."""
         lines = Lines(self._opened.settings, self._state.name)
         theirs: list[Digests] = []
         if not (others := self._others()):
-            return []  # What a cluster's only node has is right.
+            return []  # The only node of a cluster is right by definition.
         for name, address in others:
             try:
                 with closing(lines.to(name, address)) as line:
@@ -225,8 +246,8 @@ class Verifier:
         odd = odd_tables(mine, theirs, suspect=self._marker.is_suspect)
         if not odd and (unsure := odd_tables(mine, theirs, suspect=True)):
             logger.critical(
-                "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells which is right. On a "
-                "machine whose database is wrong: manage.py raftctl resync.",
+                "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells "
+                "which is right. On a machine whose database is wrong: manage.py raftctl resync.",
                 self._state.name,
                 index,
                 ", ".join(unsure),
@@ -242,13 +263,16 @@ class Verifier:
     # -- on the loop -------------------------------------------------------------------------------
 
     def _period_at(self, cluster_time_ms: int) -> int:
-        """Which of the times between two comparisons that is; several databases do not begin at once."""
+        """Return the number of the scheduled interval that contains this time.
+
+        Each group's intervals have their own offset, so that groups do not all compare at once.
+        """
         every_ms = int(self._opened.settings.verify_hours * HOUR_MS)
         shift_ms = zlib.crc32(self._state.name.encode()) % max(every_ms, 1)
         return (cluster_time_ms + shift_ms) // every_ms if every_ms else 0
 
     def _propose_comparison(self) -> bool:
-        """False: not all members' releases can yet."""
+        """Propose a `Compare` entry. Return False if the cluster's level is too low for it."""
         if self._state.level < RESTORE_LEVEL:
             return False
         self._proposals.submit_own(Compare())
@@ -257,7 +281,7 @@ class Verifier:
     def _save_marker(self, marker: DivergenceMarker) -> None:
         if marker != self._marker:
             self._marker = marker
-            # Rare enough for the loop to wait for the disk.
+            # This is rare, so the event loop may wait for the disk.
             write_marker(self._opened.group_dir, marker)
 
     def _mark_suspect(self, applied_index: int) -> None:
@@ -266,8 +290,8 @@ class Verifier:
         if self._marker.is_suspect or self.differs:
             return
         logger.warning(
-            "Group %s: another program has written to %s. Only Django may do that: what it changed is not on the "
-            "other nodes. The database is compared with theirs.",
+            "Group %s: another program has written to %s. Only Django may do that: what it "
+            "changed is not on the other nodes. The database is compared with theirs.",
             state.name,
             database,
         )
@@ -276,7 +300,7 @@ class Verifier:
             self._compare_if_suspect()
 
     def _compare_if_suspect(self) -> None:
-        """Have all compare; again later, as long as nothing has come of it."""
+        """Propose a comparison, and keep proposing one for as long as the database is suspect."""
         if self._marker.is_suspect and not self._stop.is_set():
             self._retry_in(RETRY_S if self._propose_comparison() else RETRY_SOON_S)
 
@@ -293,29 +317,29 @@ class Verifier:
             differs = f"its database differs from the other nodes' in {', '.join(different)}"
             copied_at = marker.copied_at
             if self._opened.settings.auto_resync and not marker.differs:
-                # One copy, however often this node is stopped before it is here.
+                # Count one snapshot, however often this node restarts before it is installed.
                 copied_at = (*marker.recent_copies(now_ms := state.cluster_time_ms()), now_ms)
-            # One that was found wrong is not suspected any more.
+            # The database is now known to differ, so it is no longer merely suspect.
             self._save_marker(DivergenceMarker(differs=differs, copied_at=copied_at))
             self._leave_service()
         elif index > self._foreign_write_after:
             self.equal_at = index
             logger.info("Group %s: at entry %d the database is as the others'", state.name, index)
             self._save_marker(replace(marker, is_suspect=False, differs=""))
-            if marker.differs:  # A restore has made them equal.
+            if marker.differs:  # A restore has made the databases equal again.
                 self._reopen()
         else:
             self._retry_in(RETRY_SOON_S)
 
     def _leave_service(self) -> None:
-        """Until the database is another's copy: fetched now, or when an operator says so."""
+        """Refuse requests until a snapshot is installed, and fetch one if the settings allow it."""
         state, marker = self._state, self._marker
         if not self._opened.settings.auto_resync:
             self.differs = f"{marker.differs}; {BY_HAND}"
         elif len(marker.recent_copies(state.cluster_time_ms())) > COPIES_MAX:
             self.differs = (
-                f"{marker.differs}, again after {COPIES_MAX} copies of another's within a day: find the program that "
-                f"writes to it, or replace the disk; then {BY_HAND}"
+                f"{marker.differs}, again after {COPIES_MAX} copies of another's within a day: "
+                f"find the program that writes to it, or replace the disk; then {BY_HAND}"
             )
         else:
             self.differs = f"{marker.differs}; it takes another's copy"
@@ -323,7 +347,7 @@ class Verifier:
         self._refuse_requests(self.differs)
 
     def resync(self) -> None:
-        """Take another member's copy, and be not ready until it is here."""
+        """Fetch another member's snapshot. The group is not ready until that is installed."""
         self.differs = "it takes a copy of another node's database"
         self._begin_resync()
 
@@ -333,8 +357,8 @@ class Verifier:
 
 
 def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Digests:
-    """A digest of each table, the product's own included, and of what is declared."""
-    # SQLite stores texts that are no UTF-8, too.
+    """Return a digest of the schema and of each table, including raftdjango's own tables."""
+    # SQLite also stores text that is not valid UTF-8.
     connection.text_factory = partial(str, encoding="utf-8", errors="backslashreplace")
     # All releases must hash exactly these rows in this order, so the query is spelled out here.
     declared = connection.execute(
@@ -347,7 +371,10 @@ def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Dig
 
 
 def ask_digests(line: Line, index: int, wait: Callable[[float], object]) -> Digests:
-    """What a node says, once it has made them; `OSError` where it does not."""
+    """Poll a node until it has its digests as of entry `index`, or raise `OSError`.
+
+    `wait(seconds)` sleeps between two requests, and returns true to give up.
+    """
     give_up_at = time.monotonic() + PEER_TIMEOUT_S
     while not (data := line.ask(CopyPart(compared=index)).data):
         if wait(POLL_S) or time.monotonic() > give_up_at:
@@ -357,10 +384,10 @@ def ask_digests(line: Line, index: int, wait: Callable[[float], object]) -> Dige
 
 
 def odd_tables(mine: Digests, theirs: Sequence[Digests], *, suspect: bool) -> list[str]:
-    """Tables in which this node is not of the majority.
+    """Return the tables whose digest on this node differs from the most common one.
 
-    Where there is none, because one other node has answered, the node to which another program wrote is the
-    one that is wrong.
+    If no digest has a majority, as when only one other node has answered, a `suspect` node is taken
+    to be the wrong one.
     """
     odd = []
     for name in sorted({*mine, *(name for each in theirs for name in each)}):

@@ -1,4 +1,7 @@
-"""What a node knows against its own database, in a file: a restart must not put it back into service."""
+"""The file that records that this node's database differs, or may differ, from the others.
+
+The file keeps a restart from putting such a database back into service.
+"""
 
 from __future__ import annotations
 
@@ -17,29 +20,30 @@ logger = logging.getLogger("raftdjango.node")
 
 FILE = "doubt.json"
 COPIES_MAX = 3
-"""Copies that a node takes by itself within a day.  Where they do not help, something damages the database
-again and again."""
+"""The most snapshots that a node fetches by itself within a day. If it needs more, something keeps
+damaging the database.
+"""
 DAY_MS = 24 * 3600 * 1000
 
 
 @dataclass(frozen=True, slots=True)
 class DivergenceMarker:
-    """Of one group's database."""
+    """The contents of one group's marker file."""
 
     is_suspect: bool = False
-    """It has to be compared with the others'."""
+    """Whether the database has to be compared with the other members'."""
     differs: str = ""
-    """What a comparison has found: the node stays out of service."""
+    """The difference that a comparison has found. While it is set, the node is out of service."""
     copied_at: tuple[int, ...] = ()
-    """Cluster times at which the node took copies by itself."""
+    """The cluster times at which the node has fetched a snapshot by itself."""
 
     def recent_copies(self, now_ms: int) -> tuple[int, ...]:
-        """Those of the last day."""
+        """Return the times in `copied_at` that are less than a day old."""
         return tuple(at for at in self.copied_at if now_ms - at < DAY_MS)
 
 
 def read_marker(group_dir: Path) -> DivergenceMarker:
-    """As it was written last."""
+    """Read the marker. A missing file means no divergence, and an unreadable one means suspect."""
     path = group_dir / FILE
     try:
         found = json.loads(path.read_text(encoding="utf-8"))
@@ -53,7 +57,7 @@ def read_marker(group_dir: Path) -> DivergenceMarker:
 
 
 def write_marker(group_dir: Path, marker: DivergenceMarker) -> None:
-    """Replace the file as a whole, durably."""
+    """Replace the marker file atomically and durably."""
     path = group_dir / FILE
     temporary = path.with_suffix(".new")
     with temporary.open("w", encoding="utf-8") as file:
@@ -65,7 +69,10 @@ def write_marker(group_dir: Path, marker: DivergenceMarker) -> None:
 
 
 def mark_replaced(group_dir: Path) -> None:
-    """Another member's copy is in its place: that one serves, and is compared, since it may be wrong too."""
+    """Note that a snapshot has replaced a database that differed.
+
+    The node serves again. It is compared once more, because the snapshot may be wrong too.
+    """
     marker = read_marker(group_dir)
     if marker.differs:
         write_marker(group_dir, replace(marker, is_suspect=True, differs=""))

@@ -1,7 +1,7 @@
-"""What workers ask over the local channel, and the answers.
+"""Answers the requests that workers send over the worker socket.
 
-A session begins with a hello that names group, database file and cluster: a worker whose settings
-point elsewhere would read one database and write another.
+A session begins with a hello that names the worker's group, database file and cluster. Without this
+check, a worker with wrong settings would read one database and write to another.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
 PROTOCOL_VERSION = 1
 WAIT_S_MAX = 3600.0
-"""Longest wait that a worker can ask for."""
+"""The longest timeout that a worker can ask for."""
 
 
 class WorkerSession:
-    """The requests of one connection."""
+    """Handles the requests of one connection. Used only on the event loop."""
 
     def __init__(
         self,
@@ -66,10 +66,10 @@ class WorkerSession:
         self._is_greeted = False
         self._unanswered = 0
         self._locking: set[bytes] = set()
-        """The transactions of this worker that have locks or wait for some: these end with it."""
+        """The ids of this worker's transactions that hold or wait for locks."""
 
     def request(self, taken: Taken) -> None:
-        """Take one request."""
+        """Check a request and pass it to its handler, which answers now or later."""
         connection, request = self._connection, taken.request
         if connection is None:
             return
@@ -90,7 +90,7 @@ class WorkerSession:
             handler(self, taken, self._state.now() + wait_s)
 
     def closed(self) -> None:
-        """The worker is gone."""
+        """Release the worker's locks, because its connection has ended."""
         self._connection = None
         for token in self._locking:
             self._locks.end(token)
@@ -118,11 +118,12 @@ class WorkerSession:
         connection.answer(answer)
 
     def _mismatch(self, hello: worker_pb2.Hello) -> str:
+        """Describe how the worker's database differs from this group's, or return ""."""
         state = self._state
         if hello.group != state.name:
             return f"this socket serves group {state.name!r}, the worker asks for {hello.group!r}"
         theirs, ours = Path(hello.database), self._database
-        # Two names of one file are no mistake: a symbolic link, a mount.
+        # One file may have two paths, through a symbolic link or a mount.
         if theirs != ours and not _same_file(theirs, ours):
             return f"the worker uses database file {theirs}, the raftnode {ours}"
         if hello.cluster_id and state.cluster_id and hello.cluster_id != state.cluster_id:
@@ -137,7 +138,7 @@ class WorkerSession:
             try:
                 self._submit(taken, deadline)
             except Exception:
-                # A worker that hears nothing would wait in vain; this way it asks again.
+                # No answer will come. Closing the connection makes the worker ask again.
                 if self._connection is not None:
                     self._connection.close()
                 raise
@@ -292,7 +293,7 @@ class WorkerSession:
 
 
 def _same_file(first: Path, second: Path) -> bool:
-    # stat() only: opening and closing the file would drop SQLite's locks on it.
+    # Only call stat(): opening and closing the file would release SQLite's locks on it.
     try:
         return first.samefile(second)
     except OSError:

@@ -31,19 +31,11 @@ from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.node.process import RaftNode
 from raftdjango.wire import worker_pb2
 from tests.node.network import MemoryNetwork, MemoryNode
+from tests.waiting import wait_until
 
 GROUP = "default"
 PATIENCE_S = 30.0
 NOTES = Table("note", ("id", "text"), (0,))
-
-
-def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = PATIENCE_S) -> Any:
-    """Poll until true; a failure names what never came."""
-    deadline = time.monotonic() + timeout_s
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"waited {timeout_s:.0f} s for {what}"
-        time.sleep(0.005)
-    return value
 
 
 class LoopThread:

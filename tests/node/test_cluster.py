@@ -22,8 +22,8 @@ from tests.node.nodes import (
     lease_keys,
     make_table,
     run_sql,
-    wait_until,
 )
+from tests.waiting import wait_until
 
 
 @pytest.fixture

@@ -12,11 +12,11 @@ import pytest
 from raftcore.status import MemberStatus
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.entries import VerdictKind
-from raftdjango.node import group
-from raftdjango.node import startup as opening
+from raftdjango.node import group, startup
 from raftdjango.node.members import levels
 from raftdjango.node.raft import compaction
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
+from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table
+from tests.waiting import wait_until
 
 SEGMENT_BYTES = 32 * 1024
 
@@ -25,7 +25,7 @@ SEGMENT_BYTES = 32 * 1024
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Segments and limits of a size that tests can fill, and looks many times a second."""
     log = SimpleNamespace(open=partial(WriteAheadLog.open, segment_bytes=SEGMENT_BYTES))
-    monkeypatch.setattr(opening, "WriteAheadLog", log)
+    monkeypatch.setattr(startup, "WriteAheadLog", log)
     monkeypatch.setattr(compaction, "LOG_GOES_BYTES", 2 * SEGMENT_BYTES)
     monkeypatch.setattr(compaction, "LOG_HELD_UP_BYTES", 4 * SEGMENT_BYTES)
     monkeypatch.setattr(group, "HOUSEKEEPING_TICKS", 2)

@@ -1,4 +1,4 @@
-"""Whose a data directory is, and what fits together: each mistake is refused before it does harm."""
+"""A data directory that does not fit its node or database is refused before it does harm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node in trouble of its own: it stops applying, names who holds it up, and never skips."""
+"""A node whose applier fails or is blocked says why, and never skips an entry."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.health import sqlite_lock_holder
 from raftdjango.node.process import RaftNode
 from tests.node.network import MemoryNode
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
+from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
     status = client.status(timeout_s=PATIENCE_S)
     assert not status["ready"]
     assert "disk I/O error" in status["not_ready_reason"]
-    # The cause is mended.  Only a restart goes on, and with the very entry that failed.
+    # The cause is mended. Only a restart goes on, and with the very entry that failed.
     del applier.apply_batch, applier.apply_at_once
     assert cluster.rows("n1") == []
     cluster.crash("n1")

@@ -1,4 +1,4 @@
-"""A node without room on its disk says so, and goes on by itself once there is some."""
+"""A node with a full disk says so, and goes on by itself when there is space again."""
 
 from __future__ import annotations
 
@@ -15,11 +15,10 @@ import pytest
 from raftcore.storage.disk import Disk
 from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node import free_space as room
-from raftdjango.node import group, process
-from raftdjango.node import startup as opening
+from raftdjango.node import free_space, group, process, startup
 from raftdjango.node.errors import StartRefused
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table, wait_until
+from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table
+from tests.waiting import wait_until
 
 MIB = 1 << 20
 SIZE = 10_000 * MIB
@@ -33,7 +32,7 @@ class OneDisk:
         self.refuses_log = False
         self._write = Disk.write
         monkeypatch.setattr(Disk, "write", lambda *arguments: self.write(*arguments))
-        monkeypatch.setattr(room.shutil, "disk_usage", self.usage)
+        monkeypatch.setattr(free_space.shutil, "disk_usage", self.usage)
 
     def usage(self, folder: Path) -> Any:
         free = self.free if folder == self.cluster.folder / self.name else SIZE
@@ -124,7 +123,7 @@ def test_a_disk_that_is_full_again_at_once(
     def open_group(*arguments: Any, **options: Any) -> Any:
         attempts.append(disk.free)
         if disk.free == SIZE:
-            return opening.open_group(*arguments, **options)
+            return startup.open_group(*arguments, **options)
         error = OSError(errno.ENOSPC, "No space left on device")
         if what == "the database":
             error = sqlite3.OperationalError("database or disk is full")
@@ -177,6 +176,6 @@ def test_a_quota_is_told_from_a_disk_that_fails(
 
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_WRITE
-    assert not room.is_full(error, tmp_path)
-    monkeypatch.setattr(room, "TemporaryFile", fail)
-    assert room.is_full(error, tmp_path) is full
+    assert not free_space.is_full(error, tmp_path)
+    monkeypatch.setattr(free_space, "TemporaryFile", fail)
+    assert free_space.is_full(error, tmp_path) is full

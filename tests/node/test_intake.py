@@ -1,11 +1,11 @@
-"""The leader's intake: each id once per term, and why not."""
+"""The leader appends each proposal once per term, or says why it does not."""
 
 from __future__ import annotations
 
 import pytest
 
 from raftcore import NotLeader, ProposalRefused
-from raftdjango.node.proposals import leader as module
+from raftdjango.node.proposals import leader
 from raftdjango.node.proposals.leader import Intake
 from raftdjango.wire.placement import NotAppended
 
@@ -57,7 +57,7 @@ def test_another_term_forgets_places(core):
 
 
 def test_remembered_ids_are_bounded(core, monkeypatch):
-    monkeypatch.setattr(module, "RECENT_IDS_MAX", 2)
+    monkeypatch.setattr(leader, "RECENT_IDS_MAX", 2)
     intake = intake_of(core)
     for name in (b"a", b"b", b"c"):
         intake.append(name, name)

@@ -1,4 +1,4 @@
-"""The leader raises the cluster's level once all members have said lately that they know the next one."""
+"""The leader raises the cluster's level when all members have recently reported a higher one."""
 
 from __future__ import annotations
 

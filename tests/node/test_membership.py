@@ -29,18 +29,22 @@ from raftdjango.node.errors import StartRefused
 from raftdjango.node.group import Group
 from raftdjango.node.legacy_workers import SHARED_FILE
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.snapshots import receive as taking
+from raftdjango.node.snapshots import receive
 from raftdjango.node.snapshots.receive import SnapshotReceiver
 from raftdjango.node.snapshots.uploaded import keep
 from raftdjango.node.versions import versions
 from raftdjango.wire.peer_pb2 import CopyPart, Join
-from tests.api.machines import GROUP, Machines, free_urls, on_machines, until
-from tests.cluster.harness import applied_index, dump
+from tests.api.machines import GROUP, Machines, free_urls, on_machines
+from tests.harness import applied_index, dump
+from tests.waiting import await_until
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.entries import Body
+
+
+until = partial(await_until, what="the cluster to change")
 
 
 def status(machines: Machines, name: str) -> dict[str, Any]:
@@ -188,7 +192,7 @@ def held_fetch():
 
 @pytest.mark.parametrize("unapplied", [0, 1])
 def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, unapplied):
-    """The node goes on applying entries while the copy comes.  Those behind may never be committed."""
+    """The node goes on applying entries while the copy comes. Those behind may never be committed."""
     install, installed = SnapshotReceiver.install, []
     slow_fetch, is_here, go_on = held_fetch()
     database = tmp_path / "n2" / "db.sqlite3"
@@ -291,7 +295,7 @@ def test_the_database_stays_open_for_an_entry_that_takes_long(tmp_path, monkeypa
 
 @pytest.mark.parametrize("gives_way", [False, True])
 def test_a_copy_asks_for_the_write_lock(tmp_path, monkeypatch, caplog, gives_way):
-    monkeypatch.setattr(taking, "LOCK_WAIT_S", 0.1)
+    monkeypatch.setattr(receive, "LOCK_WAIT_S", 0.1)
 
     async def scenario(machines):
         await formed(machines, "n1", "n2")
@@ -333,11 +337,11 @@ def test_a_join_that_was_interrupted_goes_on(
 def test_a_disk_that_is_full_while_a_member_takes_a_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, place: str
 ) -> None:
-    """Once.  The node goes on by itself."""
+    """Once. The node goes on by itself."""
     full = OSError(errno.ENOSPC, "No space left on device")
     methods = {
-        "the copy": (taking, "decode_snapshot_meta"),
-        "the database": (taking, "open_database"),
+        "the copy": (receive, "decode_snapshot_meta"),
+        "the database": (receive, "open_database"),
         "the log": (process, "open_group"),
     }
     module, name = methods[place]

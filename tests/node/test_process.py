@@ -11,10 +11,9 @@ import signal
 import socket
 import sqlite3
 import subprocess
-import sys
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -26,10 +25,10 @@ from django.db import OperationalError
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
 from raftdjango.entries import VerdictKind
-from tests.cluster.harness import free_ports
-from tests.node.nodes import PATIENCE_S, command, insert, make_table, wait_until
-
-ROOT = Path(__file__).resolve().parent.parent.parent
+from tests.harness import ROOT, Process, free_ports
+from tests.harness.forked import run_module
+from tests.node.nodes import PATIENCE_S, command, insert, make_table
+from tests.waiting import wait_until
 
 
 class Machine:
@@ -40,7 +39,7 @@ class Machine:
         self.database = self.folder / "db.sqlite3"
         self.data_dir = self.folder / "raft"
         self.output = self.folder / "output.log"
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: Process | None = None
         self.clients: list[SocketClient] = []
         self.url = f"http://127.0.0.1:{free_ports(1)[0]}"
 
@@ -52,20 +51,20 @@ class Machine:
             "NODE_TEST_SETTINGS": json.dumps({"NODES": {"n1": self.url}, **settings}),
         }
 
-    def launch(self, *arguments: str, **settings: Any) -> subprocess.Popen[bytes]:
-        with self.output.open("ab") as output:
-            return subprocess.Popen(
-                [sys.executable, "-m", "django", "raftnode", *arguments],
-                cwd=ROOT,
-                env=self.environment(settings),
-                stdout=output,
-                stderr=subprocess.STDOUT,
-            )
+    def launch(self, arguments: Sequence[str], settings: dict[str, Any], **streams: Any) -> Process:
+        return run_module(
+            ["django", "raftnode", *arguments],
+            ROOT,
+            env=self.environment(settings),
+            stdin=subprocess.DEVNULL,
+            **streams,
+        )
 
     def start(self, **settings: Any) -> None:
         """Start the raftnode and wait until it is ready."""
         lives = self.log().count("ready\n")
-        self.process = self.launch(**settings)
+        with self.output.open("ab") as output:
+            self.process = self.launch((), settings, stdout=output, stderr=output)
         wait_until(lambda: self.log().count("n1 ready\n") > lives or self.died(), "ready")
         assert not self.died(), self.log()
 
@@ -83,15 +82,14 @@ class Machine:
 
     def run(self, *arguments: str, **settings: Any) -> subprocess.CompletedProcess[str]:
         """Run a raftnode to its end."""
-        return subprocess.run(
-            [sys.executable, "-m", "django", "raftnode", *arguments],
-            cwd=ROOT,
-            env=self.environment(settings),
-            capture_output=True,
-            text=True,
-            timeout=PATIENCE_S,
-            check=False,
-        )
+        with tempfile.TemporaryFile("w+") as errors:
+            process = self.launch(arguments, settings, stdout=subprocess.DEVNULL, stderr=errors)
+            try:
+                code = process.wait(PATIENCE_S)
+            finally:
+                process.kill()
+            errors.seek(0)
+            return subprocess.CompletedProcess(arguments, code, stderr=errors.read())
 
     def refusal(self, *arguments: str, **settings: Any) -> str:
         """Start a node that must not: the one line that it says."""

@@ -1,19 +1,19 @@
-"""Proposals: each is settled once, sent again when it must be, and doubt is told exactly."""
+"""A proposal is retried when needed, settled once, and uncertain only if it may have been made."""
 
 from __future__ import annotations
 
 import pytest
 
 from raftdjango.applier import Applied
-from raftdjango.node.proposals import pending as module
+from raftdjango.node.proposals import pending
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire.placement import NotAppended
-from tests.node.group_view import GroupView
+from tests.node.fake_group import FakeGroup
 
 
 @pytest.fixture
-def view() -> GroupView:
-    return GroupView()
+def view() -> FakeGroup:
+    return FakeGroup()
 
 
 def test_the_leader_appends_and_its_applier_settles(view):
@@ -276,8 +276,8 @@ def test_asking_again_extends_the_deadline(view):
 
 
 def test_nothing_is_taken_before_the_cluster_has_formed():
-    view = GroupView()
-    view.proposals = module.Proposals(
+    view = FakeGroup()
+    view.proposals = pending.Proposals(
         view, append=view.append, forward=view.forward, held_up=lambda: ""
     )
     view.lead("me", 1)
@@ -290,7 +290,7 @@ def test_nothing_is_taken_before_the_cluster_has_formed():
 
 
 def test_too_many_are_refused_as_busy(view, monkeypatch):
-    monkeypatch.setattr(module, "WAITING_PROPOSALS_MAX", 2)
+    monkeypatch.setattr(pending, "WAITING_PROPOSALS_MAX", 2)
     for name in (b"a", b"b", b"c"):
         view.submit(name)
     assert view.ends[b"c"].reason is Reason.BUSY
@@ -298,7 +298,7 @@ def test_too_many_are_refused_as_busy(view, monkeypatch):
 
 
 def test_too_many_bytes_are_refused_but_one_always_fits(view, monkeypatch):
-    monkeypatch.setattr(module, "WAITING_BYTES_MAX", 10)
+    monkeypatch.setattr(pending, "WAITING_BYTES_MAX", 10)
     view.submit(b"a", b"x" * 100)
     view.submit(b"b", b"x")
     assert view.ends[b"b"].reason is Reason.BUSY

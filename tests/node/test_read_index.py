@@ -1,4 +1,4 @@
-"""Reads by the core's read index: asked again until the deadline, never by an entry without need."""
+"""Fresh reads use the core's read index, and are retried until their deadline."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ from raftdjango.node.raft.reads import LEGACY_LEADER_S, IndexReads
 from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.transport.links import CONTROL
 from raftdjango.wire.peer_pb2 import Batch
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, make_table, wait_until
+from tests.node.nodes import GROUP, PATIENCE_S, Cluster, make_table
 from tests.node.test_cluster import followers, write
+from tests.waiting import wait_until
 
 
-class GroupView:
+class FakeGroup:
     """A group whose core does as the test says."""
 
     def __init__(self) -> None:
@@ -75,8 +76,8 @@ class GroupView:
 
 
 @pytest.fixture
-def view() -> GroupView:
-    return GroupView()
+def view() -> FakeGroup:
+    return FakeGroup()
 
 
 def test_each_asks_for_itself_and_is_told_how_far_the_database_is(view):
@@ -183,7 +184,7 @@ def test_a_reader_that_cannot_be_told_does_not_affect_the_others(view, caplog):
 class TestLeaderOfAnEarlierRelease:
     """It does not know the question, and does not answer: an entry says the same."""
 
-    def deafen(self, view: GroupView) -> list[Any]:
+    def deafen(self, view: FakeGroup) -> list[Any]:
         got, other = view.ask(), view.ask()
         view.refuse("no answer")
         view.pass_time(0.05)

@@ -1,4 +1,4 @@
-"""A loser is told, by its own node, which entry it lost to."""
+"""After a conflict, the worker's own node tells it which entry caused the conflict."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """One event loop for many processes, on which time jumps from one event to the next.
 
-A process' threads are greenlets: each runs until it waits.  So everything happens in one thread of the
+A process' threads are greenlets: each runs until it waits. So everything happens in one thread of the
 operating system, in an order that the seed alone decides.
 """
 
@@ -29,7 +29,7 @@ class Violation(Exception):
 
 
 class Process:
-    """What a machine runs from a start to its end.  Nothing of it happens after the end."""
+    """What a machine runs from a start to its end. Nothing of it happens after the end."""
 
     def __init__(self, loop: Loop, name: str, rate: float = 1.0) -> None:
         self.name = name
@@ -76,7 +76,7 @@ PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("proces
 
 
 class Loop(asyncio.AbstractEventLoop):
-    """See above.  `run` within `with` is the only way in."""
+    """See above. `run` within `with` is the only way in."""
 
     def __init__(self, seed: object) -> None:
         self.rng = random.Random(f"loop {seed}")

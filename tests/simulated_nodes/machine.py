@@ -24,7 +24,7 @@ COMPARE_S = 20.0
 
 
 class Disk(PowerCutDisk):
-    """The raft log's.  Its power may go at any operation."""
+    """The raft log's. Its power may go at any operation."""
 
     def __init__(self, machine: Machine, rng: random.Random) -> None:
         super().__init__(NEVER)

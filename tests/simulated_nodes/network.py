@@ -87,7 +87,7 @@ class SimulatedLink:
             Request(self, items).leave()
 
     def arrival_s(self, network: Network, items) -> float:
-        """One connection keeps its order; a node has several.  Without faults, locks begin and end on one of them."""
+        """One connection keeps its order; a node has several. Without faults, locks begin and end on one of them."""
         loop = the_loop()
         due_s = loop.now_s + network.delay_s()
         has_locks = any(

@@ -25,8 +25,8 @@ from raftdjango.node.transport import copy_client, transport
 from tests.node.network import NoHttpServer
 from tests.simulated_nodes import clockwork
 from tests.simulated_nodes.clockwork import PROCESS, the_loop
-from tests.simulated_nodes.local_channel import LocalChannel, LocalStream
 from tests.simulated_nodes.network import BlockingCalls, SimulatedLink
+from tests.simulated_nodes.worker_socket import SimulatedStream, SimulatedWorkerSocket
 
 EPOCH_S = 1_700_000_000.0
 SEGMENT_BYTES = 64 * 1024
@@ -121,9 +121,9 @@ def installed(rng: random.Random):
     # Otherwise a run would depend on the seeds that its process has run before.
     put(proposal_ids, "_pid", -1)
     put(proposal_ids, "_counter", 0)
-    put(group, "Channel", LocalChannel)
+    put(group, "Channel", SimulatedWorkerSocket)
     put(process, "HttpServer", lambda node: NoHttpServer())
-    put(client_socket, "Stream", LocalStream)
+    put(client_socket, "Stream", SimulatedStream)
     put(transport, "Link", SimulatedLink)
     put(receive, "Caller", BlockingCalls)
     put(copy_client, "Caller", BlockingCalls)

@@ -1,6 +1,6 @@
 """A transaction under the write lock, whose worker may yield, stall or die, and may lock rows.
 
-It numbers a ticket by counting the others, and sets a counter without a before-image.  So only the snapshot that
+It numbers a ticket by counting the others, and sets a counter without a before-image. So only the snapshot that
 its entry names protects it from write skew and from a lost update.
 """
 
@@ -83,7 +83,7 @@ class Transaction:
         return fate != "yields" and (fate in {"dies", "rolls back"} or self._commit(*snapshot))
 
     def _lock(self) -> tuple[int, ...] | None:
-        """Wait for the write lock, and read.  A power cut ends the worker, too."""
+        """Wait for the write lock, and read. A power cut ends the worker, too."""
         world, machine = self._world, self._machine
         before, cuts = world.promises.counted, machine.power_cuts
         # A leader that is deposed without knowing it may lack acknowledged writes.

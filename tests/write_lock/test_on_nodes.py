@@ -1,4 +1,4 @@
-"""Locks on real nodes in one process, each with its log, its applier and its local channel."""
+"""Locks on real nodes in one process, each with its log, its applier and its worker socket."""
 
 from __future__ import annotations
 
@@ -16,16 +16,8 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node import group
 from raftdjango.node.raft import leadership_transfer
 from raftdjango.write_lock import leader as keeper
-from tests.node.nodes import (
-    GROUP,
-    PATIENCE_S,
-    Cluster,
-    insert,
-    lease_keys,
-    lock,
-    make_table,
-    wait_until,
-)
+from tests.node.nodes import GROUP, PATIENCE_S, Cluster, insert, lease_keys, lock, make_table
+from tests.waiting import wait_until
 
 
 class Site(Cluster):

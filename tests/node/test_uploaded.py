@@ -1,4 +1,4 @@
-"""Files that come to a node before an entry names them."""
+"""A node receives and keeps an uploaded file until an entry names it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.node.snapshots import uploaded as given
+from raftdjango.node.snapshots import uploaded
 from raftdjango.node.snapshots.uploaded import GivenFiles
 from raftdjango.wire.peer_pb2 import CopyPart
 
@@ -64,7 +64,7 @@ def test_one_at_a_time(files: GivenFiles, monkeypatch: pytest.MonkeyPatch) -> No
     assert "another file" in files.receive(other).refusal
     # That refusal ended neither.
     assert files.receive(part(10, DATA[10:20])).offset == 20
-    monkeypatch.setattr(given, "COPY_IDLE_S", 0)
+    monkeypatch.setattr(uploaded, "COPY_IDLE_S", 0)
     files.sweep(0)
     assert "another file" not in files.receive(other).refusal
 
@@ -75,7 +75,7 @@ def test_a_command_that_was_ended_can_be_run_again_at_once(files: GivenFiles) ->
 
 
 def test_no_room_is_told(files: GivenFiles, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(given, "shortage", lambda *asked: "9 MiB are free")
+    monkeypatch.setattr(uploaded, "shortage", lambda *asked: "9 MiB are free")
     assert files.receive(part(0, DATA)).refusal == "9 MiB are free"
 
 

@@ -1,4 +1,4 @@
-"""The local channel: what a worker may send, and what happens to what it may not."""
+"""The worker socket: what a worker may send, and what happens to what it may not."""
 
 from __future__ import annotations
 
@@ -14,17 +14,10 @@ import pytest
 import uvloop
 
 from raftdjango.entries import Barrier, VerdictKind, entry_pb2
-from raftdjango.node.worker_socket import server as channel_module
+from raftdjango.node.worker_socket import server
 from raftdjango.wire import worker_pb2
-from tests.node.nodes import (
-    GROUP,
-    PATIENCE_S,
-    Cluster,
-    command,
-    insert,
-    make_table,
-    wait_until,
-)
+from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table
+from tests.waiting import wait_until
 
 NodeRefusal = worker_pb2.Refusal
 
@@ -249,7 +242,7 @@ def test_a_large_command_goes_through(cluster):
 
 
 def test_large_frames_beyond_the_bound_wait_for_each_other(cluster, monkeypatch):
-    monkeypatch.setattr(channel_module, "CHANNEL_INPUT_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(server, "CHANNEL_INPUT_BYTES_MAX", 1_000_000)
     client = cluster.client("n1")
     version = make_table(client)
 
@@ -277,7 +270,7 @@ def test_a_large_frame_broken_off_gives_its_room_back(cluster):
 
 
 def test_too_many_connections_are_refused_as_busy(cluster, monkeypatch):
-    monkeypatch.setattr(channel_module, "CHANNEL_CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(server, "CHANNEL_CONNECTIONS_MAX", 1)
     with Raw(cluster), Raw(cluster) as second:
         refused(second.receive(), NodeRefusal.BUSY)
 
@@ -336,7 +329,7 @@ def test_a_large_request_that_cannot_be_taken_is_not_left_waiting(cluster, monke
     def no_memory(*arguments: object) -> None:
         raise MemoryError
 
-    monkeypatch.setattr(channel_module, "take_large", no_memory)
+    monkeypatch.setattr(server, "take_large", no_memory)
     with Raw(cluster) as raw:
         raw.hello()
         raw.socket.sendall((300_000).to_bytes(4, "big") + b"x" * 300_000)
@@ -367,7 +360,7 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
     path = tmp_path_factory.mktemp("c") / "s"
 
     async def connections_left():
-        channel = channel_module.Channel(path, command_bytes_max=100, session=Mock())
+        channel = server.Channel(path, command_bytes_max=100, session=Mock())
         await channel.start()
         with socket.socket(socket.AF_UNIX) as worker:
             worker.connect(str(path))

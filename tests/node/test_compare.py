@@ -1,4 +1,4 @@
-"""Which node is the odd one, and what it does not do until it is made whole."""
+"""Which node a comparison finds wrong, and what that node refuses until it is repaired."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_the_odd_one(mine: Any, said: Any, suspect: bool, odd: list[str]) -> Non
 
 
 class Compared:
-    """A node's comparisons, with what they have had done.  `again` is the node after a restart."""
+    """A node's comparisons, with what they have had done. `again` is the node after a restart."""
 
     def __init__(self, folder: Path, **settings: Any) -> None:
         self.folder = folder

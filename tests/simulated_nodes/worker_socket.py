@@ -8,13 +8,13 @@ from raftdjango.wire import worker_pb2
 from tests.simulated_nodes.clockwork import PROCESS, Event, the_loop
 
 
-class LocalChannel:
+class SimulatedWorkerSocket:
     """In place of `Channel`: a group's sessions."""
 
     def __init__(self, path, *, command_bytes_max, session) -> None:
         self._path = path
         self._session = session
-        self.connections: set[LocalStream] = set()
+        self.connections: set[SimulatedStream] = set()
 
     def __len__(self) -> int:
         return len(self.connections)
@@ -35,7 +35,7 @@ class LocalChannel:
     def is_served(self) -> bool:
         return self._process.alive
 
-    def open_session(self, stream: LocalStream):
+    def open_session(self, stream: SimulatedStream):
         self.connections.add(stream)
         return self._session(stream)
 
@@ -44,7 +44,7 @@ class LocalChannel:
         self._process.after(the_loop().rng.expovariate(20_000), function, *arguments)
 
 
-class LocalStream:
+class SimulatedStream:
     """In place of `Stream`; to the session it is the `Connection`, too."""
 
     is_ours = True

@@ -1,4 +1,4 @@
-"""A copy that is laid over a stopped node's database is noticed: the log would be applied on it again."""
+"""A node notices at start that its database file was replaced with an older copy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A view for proposals without a cluster: tests say what leader, log and applier do."""
+"""A fake group for `Proposals`, in which the test plays leader, log and applier."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftdjango.node.raft.applier_runner import AppliedBatch
 from raftdjango.wire.placement import NotAppended, Placement
 
 
-class GroupView:
+class FakeGroup:
     """This node is `me`; what it appends and forwards is kept in lists."""
 
     def __init__(self) -> None:

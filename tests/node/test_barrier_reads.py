@@ -1,4 +1,4 @@
-"""Refreshing: rounds are shared, and never answered by a round that began before."""
+"""Fresh reads share barrier entries, but never one that was proposed before they began."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node whose database is gone, with the log that made it, gets a copy of another member's."""
+"""A node whose database the log cannot complete fetches another member's snapshot."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import pytest
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.process import RaftNode
 from raftdjango.node.raft import compaction
-from raftdjango.node.snapshots import receive as taking
-from raftdjango.node.snapshots import send as giving
+from raftdjango.node.snapshots import receive, send
 from raftdjango.wire.peer_pb2 import CopyPart
-from tests.cluster.harness import free_ports
-from tests.node.nodes import GROUP, Cluster, make_table, wait_until
+from tests.harness import free_ports
+from tests.node.nodes import GROUP, Cluster, make_table
 from tests.node.test_compaction import Notes, assert_equal, first_index, small, wait_for_compaction
+from tests.waiting import wait_until
 
 __all__ = ["small"]
 
@@ -133,7 +133,9 @@ def test_a_member_that_lacks_what_is_gone_takes_a_copy_while_it_runs(
     assert_equal(cluster, notes)
 
 
-@pytest.mark.parametrize(("of", "step"), [(taking, "align"), (taking.SnapshotReceiver, "install")])
+@pytest.mark.parametrize(
+    ("of", "step"), [(receive, "align"), (receive.SnapshotReceiver, "install")]
+)
 def test_ended_in_the_middle_it_begins_anew(
     cluster: ServedCluster, notes: Notes, monkeypatch: pytest.MonkeyPatch, of: Any, step: str
 ) -> None:
@@ -166,7 +168,7 @@ def test_a_copy_fills_no_disk(
     """Neither that of the node that makes it nor that of the one that needs it."""
     cluster.crash("n3")
     cluster.lose_database("n3")
-    for module, times in ((giving, 1), (taking, 2)):
+    for module, times in ((send, 1), (receive, 2)):
         said = iter(["9 MiB are free"] * times)
         monkeypatch.setattr(module, "shortage", lambda *asked, said=said: next(said, ""))
     cluster.start("n3")
@@ -184,15 +186,15 @@ def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(
 ) -> None:
     cluster.crash("n3")
     cluster.lose_database("n3")
-    part, damaged = giving.SnapshotSender.part, cluster.nodes["n1"].groups[GROUP].snapshots
+    part, damaged = send.SnapshotSender.part, cluster.nodes["n1"].groups[GROUP].snapshots
 
-    def flipped(self: giving.SnapshotSender, asked: CopyPart) -> CopyPart:
+    def flipped(self: send.SnapshotSender, asked: CopyPart) -> CopyPart:
         given = part(self, asked)
         if self is damaged and given.data:
             given.data = bytes([given.data[0] ^ 1]) + given.data[1:]
         return given
 
-    monkeypatch.setattr(giving.SnapshotSender, "part", flipped)
+    monkeypatch.setattr(send.SnapshotSender, "part", flipped)
     cluster.start("n3")
     cluster.leader()
     assert (
@@ -262,7 +264,7 @@ def test_a_copy_that_is_not_asked_for_any_more_is_dropped(
     head = wait_until(lambda: (part := copies.part(CopyPart())).name and part, "a copy")
     assert copies.part(CopyPart(name=head.name)).data
     assert copies.part(CopyPart(name=b"another")).refusal
-    monkeypatch.setattr(giving, "COPY_IDLE_S", 0)
+    monkeypatch.setattr(send, "COPY_IDLE_S", 0)
     wait_until(lambda: copies.part(CopyPart(name=head.name)).refusal, "it to go")
 
 

@@ -1,4 +1,4 @@
-"""The consensus loop: what waits for the disk waits, and nothing else does."""
+"""The loop around the core holds back only those messages that have to wait for the disk."""
 
 from __future__ import annotations
 

@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import LEVEL, Verdict, decode_verdict
 from raftdjango.entries.immutable import immutable
-from raftdjango.sql.quoting import quote as quote
-from raftdjango.sql.schema import fetch_all, fold_case, names
-from raftdjango.sql.schema import has_table as has_table
+from raftdjango.sql.schema import fetch_all, fold_case, has_table, names
 from raftdjango.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Commands that are no write-set."""
+"""The applier executes commands other than write-sets: leases, members, levels, the migration lock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""From level 7 on the applier follows SQLite in more; below it, it does what earlier releases do."""
+"""From level 7 on the applier follows SQLite more exactly. Below it, it acts as earlier releases
+do.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,7 @@ import pytest
 
 from raftdjango.entries import Insert, InsertStaged, RaiseLevel, Stage, Table, VerdictKind
 from raftdjango.entries.commands import EXACT_LEVEL
-from tests.applier.test_keys import create
+from tests.applier.test_key_leases import create
 
 ITEM = Table("item", ("id", "body"), (0,))
 SCHEMA = "CREATE TABLE item (id INTEGER PRIMARY KEY, body TEXT)"

@@ -1,4 +1,4 @@
-"""Foreign keys: checked at an entry's own end by look-ups, with SQLite itself as the oracle."""
+"""The applier checks foreign keys at the end of each entry, with the same result as SQLite."""
 
 from __future__ import annotations
 

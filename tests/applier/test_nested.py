@@ -1,4 +1,4 @@
-"""Entries applied on a test's own connection, inside its transaction."""
+"""`NestedApplier` applies entries on a test's own connection, inside its transaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Outcomes: kept as long as a duplicate could come, forgotten at the same index everywhere."""
+"""An outcome is kept while a duplicate could come, and pruned at the same index on every node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rows that come in pieces do what they would have done in one entry."""
+"""Rows that are sent in pieces have the same effect as in one entry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Statements: the same on every node, and unable to leave their entry."""
+"""A replicated statement has the same effect on every node, and cannot end its entry's transaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Triggers and full-text tables where entries are applied: each node does the same, wherever batches end."""
+"""Triggers and full-text tables give the same result on every node, wherever batches end."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What would slip past replication is refused, raw SQL and the driver's methods included."""
+"""The guard refuses whatever would bypass replication, in raw SQL and in the driver's methods."""
 
 from __future__ import annotations
 

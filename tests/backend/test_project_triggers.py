@@ -469,4 +469,6 @@ class TestAsStockSqlite(ProjectTriggers):
         with transaction.atomic() if in_block else nullcontext():
             found = failure(lambda: raw(sql))
             transaction.set_rollback(bool(found)) if in_block else None
-        assert found == expected or "is a view" in found, (found, expected, sql, triggers)
+        # A write to a view without a trigger fails in both, but with different messages.
+        both_refuse_view = "is a view" in found and "is a view" in expected
+        assert found == expected or both_refuse_view, (found, expected, sql, triggers)

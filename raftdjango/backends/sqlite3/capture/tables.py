@@ -10,7 +10,6 @@ from raftdjango.entries import Table
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql import schema
 from raftdjango.sql.create_trigger import CreateTrigger
-from raftdjango.sql.quoting import quote as quote
 
 if TYPE_CHECKING:
     import sqlite3

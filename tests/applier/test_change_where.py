@@ -1,4 +1,4 @@
-"""Changes that name their rows by a condition: each node finds these by itself."""
+"""Each node finds the rows of a `ChangeWhere` by its condition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Row operations: what a captured or blind operation does to the database, and its verdict."""
+"""Each captured or blind row operation has the expected effect and verdict."""
 
 from __future__ import annotations
 

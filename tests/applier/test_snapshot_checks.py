@@ -1,4 +1,6 @@
-"""What a serializable transaction read is checked at its entry's place in the log."""
+"""The tables and legacy queries that a transaction read are checked at its entry's place in the
+log.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is no verdict: the node stops applying, and nothing of the entry stays."""
+"""A fault of the machine is no verdict: the applier stops, and nothing of the entry stays."""
 
 from __future__ import annotations
 
@@ -66,20 +66,20 @@ def test_a_damaged_file_is_the_environments_fault(tmp_path):
     path = tmp_path / "db.sqlite3"
     node = Replica(SCHEMA, path=path)
     node.apply(*(Insert(T, (n, "x" * 1000)) for n in range(100)))
+    ((root_page,),) = node.select("SELECT rootpage FROM sqlite_master WHERE name = 't'")
+    ((page_size,),) = node.select("PRAGMA page_size")
     node.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     node.connection.close()
     content = bytearray(path.read_bytes())
-    content[8192 : len(content)] = b"\xff" * (len(content) - 8192)
+    # Only the table's root page is damaged, so the system tables can still be read.
+    content[(root_page - 1) * page_size : root_page * page_size] = b"\xff" * page_size
     path.write_bytes(content)
-    connection = open_database(path)
-    try:
-        applier = Applier(connection)
-        with pytest.raises((EnvironmentFault, sqlite3.DatabaseError)):
-            applier.prepare()
-            node.applier = applier
-            applier.apply_batch(node.entries([node.command(Insert(T, (50, 0)))]))
-    finally:
-        connection.close()
+    with closing(open_database(path)) as connection:
+        node.applier = Applier(connection)
+        node.applier.prepare()
+        with pytest.raises(EnvironmentFault, match="SQLITE_CORRUPT"):
+            node.apply(Insert(T, (500, 0)))
+        assert read_state(connection).applied_index == 2
 
 
 def test_a_lock_held_by_another_process_is_waited_for(replica, tmp_path):

@@ -1,4 +1,4 @@
-"""Where a batch begins and ends must not show: not in a verdict, not in a row."""
+"""Verdicts and rows do not depend on where the log is cut into batches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rows that refer to themselves, and cycles: what foreign keys do amid a change is captured as it was."""
+"""The capture is right when a foreign key's action changes a row during that row's own change."""
 
 from __future__ import annotations
 

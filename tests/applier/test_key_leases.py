@@ -1,4 +1,4 @@
-"""The allocator of keys knows of all that were given, leased or not, whatever becomes of rows and tables."""
+"""An automatic key is never given out twice, even after its row or table was deleted."""
 
 from __future__ import annotations
 

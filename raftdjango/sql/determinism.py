@@ -363,10 +363,3 @@ class _Grammar:
         """Accept a LIMIT only if it is a number that ends the query."""
         is_last = self._at(position + 2) is NO_TOKEN and not self._open_parentheses
         return is_last and self._at(position + 1).kind is TokenKind.NUMBER
-
-
-def rows_digest(rows: list[Row]) -> bytes:
-    """Call `entries.rows.rows_digest`."""
-    from raftdjango.entries.rows import rows_digest
-
-    return rows_digest(rows)

@@ -17,7 +17,6 @@ import re
 import sqlite3
 import uuid
 from contextlib import contextmanager
-from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
@@ -279,12 +278,6 @@ def tokens(sql: str) -> Iterator[Token]:
         if kind is not None:
             quoted = kind in {"quoted", "tick", "bracket"}
             yield Token("name" if quoted else kind, match[kind], match.start())
-
-
-@lru_cache(maxsize=1024)
-def has_word(sql: str, word: str) -> bool:
-    """Whether the SQL has this lower-case word outside quotes and comments."""
-    return any(kind == "word" and text.lower() == word for kind, text, _ in tokens(sql))
 
 
 def unpinnable(sql: str, *, in_time_zone: bool = False) -> str | None:

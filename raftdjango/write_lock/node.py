@@ -227,7 +227,7 @@ class Locks:
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
 
     def drain(self) -> None:
-        """Prepare for this node's stop: ask a local holder to yield, and pass on no write lock."""
+        """Before this node stops, ask a local holder to yield and refuse further write locks."""
         self._is_draining = True
 
     def _is_wanted(self, transaction: _Transaction) -> bool:

@@ -1,4 +1,4 @@
-"""An example project: seats at events, booked on any node of a cluster, never sold twice."""
+"""An example project: a booking site that runs on every node and never sells a seat twice."""
 
 from demo_site.celery import app as celery_app
 

@@ -1,6 +1,7 @@
-"""The project's Celery app, with a broker that needs no server: a folder that all nodes of the demo share.
+"""The project's Celery app. Its broker is a folder that all nodes of the demo share.
 
-A real site uses RabbitMQ or Redis.  This one loses the tasks that run when a worker is killed.
+That broker needs no server, but loses the tasks that are running when a worker is killed. A real
+site uses RabbitMQ or Redis.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ app.autodiscover_tasks()
 
 
 class Channel(filesystem.Channel):
-    """Puts whole messages into the folder: a worker may find kombu's before they are written."""
+    """Writes each message atomically. With kombu's own channel, a worker may read a half-written
+    file.
+    """
 
     def _put(self, queue: str, payload: Any, **kwargs: Any) -> None:  # type: ignore[override]
         name = f"{monotonic() * 1000:.0f}_{uuid4()}.{queue}.msg"
@@ -30,6 +33,6 @@ class Channel(filesystem.Channel):
 
 
 class Transport(filesystem.Transport):
-    """For `CELERY_BROKER_TRANSPORT`."""
+    """Kombu's file system transport with the `Channel` above, for `CELERY_BROKER_TRANSPORT`."""
 
     Channel = Channel

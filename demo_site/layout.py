@@ -1,10 +1,10 @@
-"""Where the demo's nodes live: folders, ports and how many; read by the settings and by `demo`.
+"""The demo's folders, ports and number of nodes, which the settings and `manage.py demo` share.
 
-One folder holds everything, so that forgetting the demo is removing it:
+One folder holds everything, so removing that folder resets the demo:
 
-    .demo/demo.json         how many nodes, from which port
-    .demo/n1/db.sqlite3     what node n1 has stored
-    .demo/n1/raft/          its log and its socket
+    .demo/demo.json         the number of nodes and the base port
+    .demo/n1/db.sqlite3     the database of node n1
+    .demo/n1/raft/          the Raft log and worker socket of node n1
 """
 
 from __future__ import annotations
@@ -27,35 +27,38 @@ SITE_PORT_OFFSET = 1000
 
 @dataclass(frozen=True)
 class Layout:
-    """The shape of one demo cluster."""
+    """The number of nodes in a demo cluster, and the base port from which their ports
+    are derived."""
 
     nodes: int = 3
     base_port: int = 7000
 
     @property
     def node_ids(self) -> list[str]:
-        """`n1`, `n2`, ..."""
+        """The ids of all nodes: `n1`, `n2` and so on."""
         return [f"n{number}" for number in range(1, self.nodes + 1)]
 
     def raft_port(self, node_id: str) -> int:
-        """Port of a node's raftnode."""
+        """Return the port of a node's raftnode."""
         return self.base_port + int(node_id.removeprefix("n"))
 
     def site_port(self, node_id: str) -> int:
-        """Port of a node's web site."""
+        """Return the port of a node's web site."""
         return self.raft_port(node_id) + SITE_PORT_OFFSET
 
     def raft_url(self, node_id: str) -> str:
-        """Address of a node's raftnode."""
+        """Return the URL of a node's raftnode."""
         return f"http://127.0.0.1:{self.raft_port(node_id)}"
 
     def site_url(self, node_id: str) -> str:
-        """Address of a node's web site."""
+        """Return the URL of a node's web site."""
         return f"http://127.0.0.1:{self.site_port(node_id)}/"
 
 
 def manage_command(arguments: str, *, node_id: str = "") -> str:
-    """A `manage.py` command as it can be pasted into another terminal, in the project's folder."""
+    """Return a `manage.py` command line that the user can paste into a shell in the project's
+    folder.
+    """
     python = Path(sys.executable)
     shown = python.relative_to(BASE_DIR) if python.is_relative_to(BASE_DIR) else python
     folder = os.environ.get(FOLDER_VARIABLE)
@@ -67,12 +70,13 @@ def manage_command(arguments: str, *, node_id: str = "") -> str:
 
 
 def demo_folder() -> Path:
-    """`DEMO_FOLDER`, or `.demo` beside manage.py."""
+    """Return the demo's data folder: `$DEMO_FOLDER` if set, and otherwise `.demo`
+    beside manage.py."""
     return Path(os.environ.get(FOLDER_VARIABLE) or BASE_DIR / ".demo").absolute()
 
 
 def saved_layout(folder: Path) -> Layout | None:
-    """The layout that the data in `folder` was made with; None where there is none."""
+    """Return the layout with which the data in `folder` was created, or None if none is saved."""
     try:
         saved = json.loads((folder / "demo.json").read_text())
         return Layout(nodes=int(saved["nodes"]), base_port=int(saved["base_port"]))
@@ -81,13 +85,17 @@ def saved_layout(folder: Path) -> Layout | None:
 
 
 def save_layout(folder: Path, layout: Layout) -> None:
-    """Remember the layout with the data, whose log holds the nodes' addresses."""
+    """Save the layout beside the data, which depends on it because the log holds the nodes'
+    addresses.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "demo.json").write_text(json.dumps(asdict(layout)))
 
 
 def current_layout() -> Layout:
-    """What the environment says, else what the existing data says, else three nodes from 7001."""
+    """Return the layout from the environment, or else the saved one, or else three nodes from port
+    7001.
+    """
     saved = saved_layout(demo_folder()) or Layout()
     return Layout(
         nodes=int(os.environ.get(NODES_VARIABLE) or saved.nodes),

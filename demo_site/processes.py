@@ -1,8 +1,8 @@
-"""Which processes belong to a demo, remembered in `.demo/processes.json`.
+"""Finds and stops the processes of a demo, which `.demo/processes.json` lists.
 
-A process is named by its number and the moment it started, so that a number which the system has
-meanwhile given to another process is never signalled.  Those that a user has started again by
-hand are found by what they hold in the demo's own folders.
+A process is identified by its PID and its start time, so that a PID which the system has reused for
+another process is never signalled. Processes that the user has restarted by hand are found through
+their files and locks in the demo's folders.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ if TYPE_CHECKING:
 POLL_S = 0.1
 KILL_TIMEOUT_S = 5.0
 SITE_FILE = "site.json"
-"""In a node's folder: the process that serves its site."""
+"""The file in a node's folder that identifies the process of the node's web server."""
 WORKER_FILE = "worker.json"
-"""Likewise: the one that runs its tasks."""
+"""The file in a node's folder that identifies the process of the node's Celery worker."""
 
 
 def started_at(pid: int) -> str:
-    """When a process began, in words that only serve to compare; empty if there is none."""
+    """Return a process's start time as an opaque string, or an empty string if it is
+    not running."""
     try:
         # The command's name may hold spaces and brackets: count fields after the last one.
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -45,7 +46,7 @@ def started_at(pid: int) -> str:
 
 
 def command_of(pid: int) -> list[str]:
-    """The words of a process' command; none where there is no such process."""
+    """Return a process's command line, or an empty list if there is no such process."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode("utf-8", "replace").split("\0")
     except OSError:
@@ -57,7 +58,7 @@ def command_of(pid: int) -> list[str]:
 
 @dataclass(frozen=True)
 class Recorded:
-    """One process of a demo."""
+    """One process of a demo, identified by its PID and start time."""
 
     name: str
     pid: int
@@ -65,15 +66,15 @@ class Recorded:
 
     @classmethod
     def of(cls, name: str, pid: int) -> Recorded:
-        """A process that runs now."""
+        """Identify the running process with this PID."""
         return cls(name, pid, started_at(pid))
 
     def alive(self) -> bool:
-        """Whether that very process still runs."""
+        """Return whether this process is still running, and not just another one with its PID."""
         return bool(self.started) and started_at(self.pid) == self.started
 
     def signal(self, number: signal.Signals) -> None:
-        """Signal it, if it is still that process."""
+        """Send a signal to this process if it is still running."""
         if self.alive():
             try:
                 os.kill(self.pid, number)
@@ -82,20 +83,20 @@ class Recorded:
 
 
 class Record:
-    """The file: the supervisor first, then its children."""
+    """The file `processes.json`, which lists the supervisor and then its children."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / "processes.json"
 
     def save(self, processes: Iterable[Recorded]) -> None:
-        """Write all anew."""
+        """Replace the file atomically with a list of these processes."""
         text = json.dumps([[p.name, p.pid, p.started] for p in processes])
         partial = self._path.with_suffix(".partial")
         partial.write_text(text)
         partial.replace(self._path)
 
     def load(self) -> list[Recorded]:
-        """Those of the last demo in this folder that still run."""
+        """Return the listed processes that are still running."""
         try:
             saved = json.loads(self._path.read_text())
         except FileNotFoundError:
@@ -103,12 +104,12 @@ class Record:
         return [process for process in (Recorded(*row) for row in saved) if process.alive()]
 
     def forget(self) -> None:
-        """The demo has ended."""
+        """Delete the file, because the demo has ended."""
         self._path.unlink(missing_ok=True)
 
 
 def register_site(node_folder: Path, file: str = SITE_FILE) -> None:
-    """Have `started_by_hand` find this process."""
+    """Record this process in a node's folder, so that `started_by_hand` can find it."""
     node_folder.mkdir(parents=True, exist_ok=True)
     kind = file.removesuffix(".json")
     process = Recorded.of(f"{node_folder.name} {kind}", os.getpid())
@@ -117,7 +118,10 @@ def register_site(node_folder: Path, file: str = SITE_FILE) -> None:
 
 
 def started_by_hand(folder: Path, others: Iterable[Recorded] = ()) -> list[Recorded]:
-    """Sites and workers, then raftnodes, that run on the folders of a demo and are not among `others`."""
+    """Return the running processes that use the demo's folders and are not among `others`.
+
+    Sites and workers come before raftnodes, which is the order in which to stop them.
+    """
     known = {process.pid for process in others}
     registered = [*folder.glob(f"n*/{SITE_FILE}"), *folder.glob(f"n*/{WORKER_FILE}")]
     sites = [_site(path) for path in sorted(registered)]
@@ -128,19 +132,19 @@ def started_by_hand(folder: Path, others: Iterable[Recorded] = ()) -> list[Recor
 def _site(path: Path) -> Recorded | None:
     try:
         return Recorded(*json.loads(path.read_text()))
-    except (OSError, ValueError, TypeError):  # it ended, or was killed while it wrote
+    except (OSError, ValueError, TypeError):  # The process ended, or was killed while writing.
         return None
 
 
 def _raftnode(lock: Path) -> Recorded | None:
-    """The process that holds a data directory's lock."""
+    """Return the raftnode process that holds this data directory lock, or None if none does."""
     try:
         with lock.open() as file:
             holder = file.read().strip()
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                pass  # held: the number in it is no other process' that has it by chance
+                pass  # The lock is held, so the PID in the file is not stale.
             else:
                 return None
     except OSError:
@@ -151,7 +155,9 @@ def _raftnode(lock: Path) -> Recorded | None:
 
 
 def end(processes: Iterable[Recorded], timeout_s: float) -> list[Recorded]:
-    """Have them end; those that had to be killed."""
+    """Send SIGTERM to the processes, kill those still running after `timeout_s`, and return the
+    killed ones.
+    """
     ending = list(processes)
     for process in ending:
         process.signal(signal.SIGTERM)
@@ -162,7 +168,7 @@ def end(processes: Iterable[Recorded], timeout_s: float) -> list[Recorded]:
 
 
 def wait_for_end(processes: Iterable[Recorded], timeout_s: float) -> list[Recorded]:
-    """Wait until all have ended; those that still run at the deadline."""
+    """Wait up to `timeout_s` for the processes to end, and return those that are still running."""
     deadline = time.monotonic() + timeout_s
     left = list(processes)
     while left := [process for process in left if process.alive()]:

@@ -1,6 +1,6 @@
-"""Settings of every node of the demo: which node this is, `RAFTDJANGO_NODE_ID` says.
+"""The settings of all nodes of the demo. `RAFTDJANGO_NODE_ID` in the environment selects the node.
 
-Of this file, four lines and two applications make the project replicated; they are marked.
+The settings and applications marked "replicated" are all that this project needs for replication.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _layout = current_layout()
 _node_id = os.environ.get("RAFTDJANGO_NODE_ID") or "n1"
 _folder = demo_folder() / _node_id
 
-# Nothing in a demo on loopback is secret, and all nodes must share the key: one login serves all.
+# A demo on loopback has no secrets. All nodes share the key, so that a login is valid on each.
 SECRET_KEY = "demo-only-never-use-this-key-for-anything-real"  # noqa: S105
 DEBUG = bool(os.environ.get("DEMO_DEBUG"))
 ALLOWED_HOSTS = ["127.0.0.1", "localhost", "[::1]", "testserver"]
@@ -86,7 +86,7 @@ LOGIN_URL = "login"
 LOGIN_REDIRECT_URL = "booking:events"
 LOGOUT_REDIRECT_URL = "booking:events"
 
-# A beat and a worker on each node; all nodes of the demo share the broker, which is a folder.
+# Each node runs a Celery scheduler and a worker. Their shared broker is a folder.
 CELERY_BROKER_URL = "filesystem://localhost"
 CELERY_BROKER_TRANSPORT = "demo_site.celery:Transport"
 CELERY_BROKER_TRANSPORT_OPTIONS = {
@@ -106,7 +106,7 @@ CELERY_TASK_IGNORE_RESULT = True
 CELERY_WORKER_HIJACK_ROOT_LOGGER = False
 CELERY_WORKER_REDIRECT_STDOUTS = False
 
-# Mails are printed.  Django 6.1 wants to be told by another name.
+# Mail is printed to the console. Django 6.1 replaces `EMAIL_BACKEND` with `MAILERS`.
 _printed = "django.core.mail.backends.console.EmailBackend"
 MAILERS = {"default": {"BACKEND": _printed}}
 if django.VERSION < (6, 1):

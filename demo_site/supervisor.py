@@ -1,4 +1,4 @@
-"""Starts the processes of a demo, streams what they say, and stops them in order."""
+"""Starts the processes of a demo, forwards their output, and stops them in order."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ POLL_S = 0.1
 
 
 def child_environment(folder: Path, layout: Layout, node_id: str) -> dict[str, str]:
-    """What makes one set of settings serve one node."""
+    """Return the environment in which the shared settings module configures the node `node_id`."""
     return {
         **os.environ,
         "DJANGO_SETTINGS_MODULE": "demo_site.settings",
@@ -52,13 +52,13 @@ class Child:
         name: str,
         arguments: list[str],
         environment: dict[str, str],
-        say: Callable[[str, str], None],
+        print_line: Callable[[str, str], None],
     ) -> None:
         self.name = name
         self.reported = False
         self.last_lines: deque[str] = deque(maxlen=LAST_LINES)
-        self._say = say
-        # A session of its own: Ctrl-C reaches only the supervisor, which stops children in order.
+        self._print_line = print_line
+        # In a new session the child gets no Ctrl-C, so the supervisor can stop children in order.
         self.process = subprocess.Popen(  # noqa: S603
             [sys.executable, str(BASE_DIR / "manage.py"), *arguments],
             env=environment,
@@ -79,15 +79,15 @@ class Child:
         with self.process.stdout as lines:
             for line in lines:
                 self.last_lines.append(line.rstrip())
-                self._say(self.name, line.rstrip())
+                self._print_line(self.name, line.rstrip())
 
     @property
     def exit_code(self) -> int | None:
-        """None while it runs."""
+        """The process's exit code, or None while it is running."""
         return self.process.poll()
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether it ended in time."""
+        """Wait up to `timeout_s` for the process to end, and return whether it did."""
         try:
             self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -96,25 +96,29 @@ class Child:
         return True
 
     def send(self, number: signal.Signals) -> None:
-        """Signal it if it runs."""
+        """Send a signal to the process if it is still running."""
         if self.exit_code is None:
             self.process.send_signal(number)
 
 
 class Supervisor:
-    """All children of one demo."""
+    """Starts, watches and stops the child processes of one demo."""
 
-    def __init__(self, folder: Path, layout: Layout, say: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, folder: Path, layout: Layout, print_line: Callable[[str, str], None]
+    ) -> None:
         self.folder = folder
         self.layout = layout
-        self.say = say
+        self.print_line = print_line
         self.children: list[Child] = []
         self.record = Record(folder)
         self.stopping = threading.Event()
         self._signals = 0
 
     def handle_signals(self) -> None:
-        """Ctrl-C or SIGTERM stops cleanly; the second one at once."""
+        """Install handlers so that Ctrl-C, SIGTERM or SIGHUP stops the demo cleanly, and a second
+        signal kills it.
+        """
         signal.signal(signal.SIGINT, self._signalled)
         signal.signal(signal.SIGTERM, self._signalled)
         signal.signal(signal.SIGHUP, self._signalled)
@@ -125,28 +129,31 @@ class Supervisor:
 
     @property
     def hurried(self) -> bool:
-        """Whether the user asked twice."""
+        """Whether a second stop signal has arrived, so that children are killed without waiting."""
         return self._signals > 1
 
     def start(self, node_id: str, kind: str, *arguments: str) -> Child:
-        """Start one child and write down that it is ours."""
+        """Start a `manage.py` child process for a node, and record it in `processes.json`."""
         environment = child_environment(self.folder, self.layout, node_id)
-        child = Child(f"{node_id} {kind}", list(arguments), environment, self.say)
+        child = Child(f"{node_id} {kind}", list(arguments), environment, self.print_line)
         self.children.append(child)
         self.record.save([Recorded.of("demo", os.getpid()), *(c.recorded for c in self.children)])
         return child
 
     def ended(self) -> list[Child]:
-        """Children that have ended and were not reported yet."""
+        """Return the children that have ended and have not been reported yet, and mark them as
+        reported.
+        """
         found = [c for c in self.children if not c.reported and c.exit_code is not None]
         for child in found:
             child.reported = True
         return found
 
     def stop(self) -> list[str]:
-        """Stop all: sites first, then the nodes they write through.  Names of those killed.
+        """Stop all processes, including those restarted by hand, and return the names of any
+        killed.
 
-        Also those that the user has started again by hand.
+        Sites and workers stop before the raftnodes through which they write.
         """
         nodes = [child for child in self.children if child.name.endswith(" node")]
         others = [child for child in self.children if child not in nodes]

@@ -15,7 +15,7 @@ urlpatterns = [
     path("login/", auth_views.LoginView.as_view(), name="login"),
     path("logout/", auth_views.LogoutView.as_view(), name="logout"),
     path("admin/", admin.site.urls),
-    # Browsers ask for it on pages that name no icon, such as the admin's.
+    # Browsers request favicon.ico for pages that name no icon, such as the admin's.
     path(
         "favicon.ico",
         RedirectView.as_view(url=f"/{settings.STATIC_URL.strip('/')}/booking/icon.svg"),

@@ -1,4 +1,4 @@
-"""The booking site in the admin."""
+"""Registers the booking site's models with Django's admin."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ class EventAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 @admin.register(Booking)
 class BookingAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """For looking only: seats are booked and given back by `seats.py`, which keeps the count."""
+    """A read-only admin, since only `seats.py` keeps `Event.seats_taken` correct when bookings
+    change.
+    """
 
     list_display = ("event", "seat", "user", "booked_at")
     list_select_related = ("event", "user")

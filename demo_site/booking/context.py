@@ -1,4 +1,4 @@
-"""What the foot of each page says: which node answered, which one leads, how far this node is."""
+"""Supplies each page's footer with the serving node, the leader and the node's applied index."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STATUS_FRESH_S = 0.5
 
 @dataclass(frozen=True)
 class Footer:
-    """One page's view of the cluster."""
+    """The state of the cluster that a page's footer shows."""
 
     node: str
     leader: str = ""
@@ -35,7 +35,9 @@ class Footer:
 
 
 class _Status:
-    """The raftnode's answer, asked at most twice a second by each process."""
+    """A per-process cache of the local raftnode's status, which is refreshed at most twice a
+    second.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -44,7 +46,7 @@ class _Status:
         self._problem = ""
 
     def get(self) -> tuple[dict[str, Any], str]:
-        """The answer and what went wrong, either of which may be empty."""
+        """Return the raftnode's status and an error message, either of which may be empty."""
         with self._lock:
             if time.monotonic() - self._asked_at >= STATUS_FRESH_S:
                 self._answer, self._problem = self._ask()
@@ -64,12 +66,12 @@ _status = _Status()
 def _applied_index() -> int | None:
     try:
         return State.objects.using(DEFAULT_DB_ALIAS).values_list("applied_index", flat=True).first()
-    except DatabaseError:  # a database that no entry has been applied to yet
+    except DatabaseError:  # No entry has been applied to this database yet.
         return None
 
 
 def footer() -> Footer:
-    """Ask the raftnode for its leader, and the database for its index: both are quick and local."""
+    """Build the footer from the local raftnode's status and the local database's applied index."""
     settings = get_settings()
     if DEFAULT_DB_ALIAS not in replicated_aliases():
         return Footer(node=settings.node_id, replicated=False)
@@ -85,5 +87,5 @@ def footer() -> Footer:
 
 
 def cluster(request: HttpRequest) -> dict[str, Any]:
-    """Context processor: `cluster`, worked out only by pages that show it."""
+    """Add the footer to a template's context as `cluster`, computed only if the page uses it."""
     return {"cluster": SimpleLazyObject(footer)}

@@ -11,7 +11,7 @@ from demo_site.booking.seats import SEATS_PER_BOOKING_MAX
 
 
 class SeatsForm(forms.Form):
-    """Either seats picked on the plan, or a number of any seats."""
+    """A request for either specific seats from the seating plan, or a number of any free seats."""
 
     how = forms.ChoiceField(choices=[("picked", "picked"), ("any", "any")])
     seat = forms.TypedMultipleChoiceField(coerce=int, required=False)
@@ -24,7 +24,7 @@ class SeatsForm(forms.Form):
         field.choices = [(seat, str(seat)) for seat in range(1, seats + 1)]
 
     def clean(self) -> dict[str, Any]:
-        """What the chosen way needs is there, and not too much of it."""
+        """Require a count or a list of seats, depending on `how`, and limit the number of seats."""
         cleaned = super().clean() or {}
         chosen = cleaned.get("seat") or []
         if self.errors:
@@ -39,12 +39,12 @@ class SeatsForm(forms.Form):
         return cleaned
 
     def problem(self) -> str:
-        """The first thing that is wrong, in words."""
+        """Return the form's first error message, or an empty string if it has none."""
         return next((str(text) for errors in self.errors.values() for text in errors), "")
 
 
 class PairForm(forms.ModelForm):  # type: ignore[type-arg]
-    """A key and its value, typed by hand."""
+    """A form that sets the value of a key in the key-value store."""
 
     class Meta:
         model = Pair
@@ -52,4 +52,4 @@ class PairForm(forms.ModelForm):  # type: ignore[type-arg]
         widgets = {"value": forms.TextInput}
 
     def validate_unique(self) -> None:
-        """A key that is there already is given the new value."""
+        """Skip the uniqueness check, because posting an existing key overwrites its value."""

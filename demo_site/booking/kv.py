@@ -1,9 +1,9 @@
-"""A key-value store over HTTP in a few lines, as goraft's reference program raftd had.
+"""A small key-value store over HTTP, like the one in goraft's reference program raftd.
 
     curl -X POST -d 'hello' http://127.0.0.1:8001/kv/greeting
     curl http://127.0.0.1:8002/kv/greeting
 
-A write is answered once it is on the disks of a majority; any node reads it.
+A write returns once it is on the disks of a majority, and can then be read on any node.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SHOWN_MAX = 100
 
 
 def put(key: str, value: str) -> None:
-    """Write one pair in one statement: the last one in the log wins."""
+    """Insert or update a key in one statement, so that the last write in the log wins."""
     Pair.objects.bulk_create(
         [Pair(key=key, value=value, updated_at=timezone.now())],
         update_conflicts=True,
@@ -39,11 +39,12 @@ def put(key: str, value: str) -> None:
     )
 
 
-# Programs call this, without a browser's session: there is nothing for a forged request to use.
+# This view uses no session, so a forged request from a browser gains no authority.
 @csrf_exempt
 @require_http_methods(["GET", "HEAD", "POST", "PUT", "DELETE"])
 def pair(request: HttpRequest, key: str) -> HttpResponse:
-    """Read, write or remove one key.  Plain text; JSON on request."""
+    """Read, write or delete one key. The response is plain text, or JSON if the client
+    prefers it."""
     if len(key) > KEY_LENGTH_MAX:
         return _refusal(request, 400, f"A key has at most {KEY_LENGTH_MAX} characters.")
     if request.method in {"POST", "PUT"}:
@@ -70,7 +71,7 @@ def _write(request: HttpRequest, key: str) -> HttpResponse:
 
 @require_http_methods(["GET", "HEAD", "POST"])
 def page(request: HttpRequest) -> HttpResponse:
-    """The store in a browser."""
+    """Show and search the store's keys in a browser, with a form for setting one."""
     form = PairForm(request.POST or None)
     if request.method == "POST" and form.is_valid():
         put(form.cleaned_data["key"], form.cleaned_data["value"])

@@ -1,4 +1,4 @@
-"""Mails to visitors, sent by a worker on whichever node takes the task."""
+"""Celery tasks that send mail to visitors. A worker on any node may run them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from demo_site.booking.models import Booking
 
 @shared_task
 def mail_ticket(booking_id: int) -> None:
-    """The ticket for a paid seat."""
+    """Mail the ticket for a paid booking to its owner."""
     booking = Booking.objects.select_related("event", "user").get(pk=booking_id)
     send_mail(
         f"Your ticket: {booking.event}",

@@ -1,4 +1,5 @@
-"""Says which node answered, and turns a write that could not be made into a page that explains it."""
+"""Middleware that names the serving node in a header, and explains failed writes with a
+503 page."""
 
 from __future__ import annotations
 
@@ -32,53 +33,59 @@ ADVICE: dict[type[Exception], tuple[str, str]] = {
         "Others changed the same thing at the same moment, several times over. Try again.",
     ),
 }
-"""For each error a title and what a visitor can do.  Why it came is in its own message, which knows
-whether it is this machine's raftnode or the majority that is missing, and names the remedy."""
+"""The error page's title and its advice to the visitor, by exception type. The page takes the cause
+and the remedy from the exception's message, which says whether this machine's raftnode or the
+majority is unreachable.
+"""
 
 
-SAID_BY_THE_PAGE = (
+REDUNDANT_PHRASES = (
     "Nothing was written: ",
     "The write may or may not have been made: ",
     " Nothing was written; run it again.",
 )
+"""The phrases to remove from an exception's message, because the page's title already says them."""
 
 
 class ClusterMiddleware:
-    """First among the project's own, so that its header is on every answer."""
+    """Adds the node's id to each response, and turns replication errors into 503 responses.
+
+    List it early in `MIDDLEWARE`, so that the responses of other middleware get the header too.
+    """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self.get_response = get_response
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
-        """Answer, and name the node that did."""
         response = self.get_response(request)
         response.headers[NODE_HEADER] = get_settings().node_id
         return response
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """A view could not write."""
+        """Return a 503 response if the view raised one of the errors in `ADVICE`."""
         return unavailable(request, error)
 
 
 def unavailable(request: HttpRequest, error: BaseException | None) -> HttpResponse | None:
-    """503 with an explanation, or None where the error is of another sort."""
+    """Return a 503 response that explains the error, or None if the error is not in `ADVICE`."""
     for kind, (title, advice) in ADVICE.items():
         if not isinstance(error, kind):
             continue
         headers = {"Retry-After": "1"}
-        if request.path.startswith("/kv/") and request.path != "/kv/":  # a program's, not the page
+        # The HTTP API answers in JSON.
+        if request.path.startswith("/kv/") and request.path != "/kv/":
             answer = {"error": kind.__name__, "detail": str(error)}
             return JsonResponse(answer, status=503, headers=headers)
         context = {"title": title, "advice": advice, "reason": _reason(error)}
-        # No request in the context: its user may be a query that cannot be answered either.
+        # Render without the request, since loading its user is a query that may fail too.
         page = render_to_string("booking/unavailable.html", context)
         return HttpResponse(page, status=503, headers=headers)
     return None
 
 
 def _reason(error: BaseException) -> str:
-    """Why, without what the page says already."""
+    """Return the error's message without the phrases that the page's title repeats."""
     text = str(error)
-    for words in SAID_BY_THE_PAGE:
+    for words in REDUNDANT_PHRASES:
         text = text.replace(words, "", 1)
     return text[:1].upper() + text[1:]

@@ -20,13 +20,15 @@ SEATS_MAX = 500
 
 
 def fold(text: str) -> str:
-    """Lower case without accents, so that a search for `sao paulo` finds São Paulo."""
+    """Return the text in lower case without accents, so that a search for `sao paulo` finds São
+    Paulo.
+    """
     decomposed = unicodedata.normalize("NFKD", text.casefold())
     return "".join(letter for letter in decomposed if not unicodedata.combining(letter)).strip()
 
 
 class Country(models.Model):
-    """A country, by its ISO 3166 code."""
+    """A country, whose primary key is its ISO 3166 code."""
 
     code = models.CharField(max_length=2, primary_key=True)
     name = models.CharField(max_length=80)
@@ -63,22 +65,21 @@ class City(models.Model):
         return f"{self.name}, {self.country.name}"
 
     def save(self, *, update_fields: Iterable[str] | None = None, **kwargs: Any) -> None:
-        """Keep the name that is searched in step with the name that is shown."""
+        """Update `folded_name`, which searches use, from `name` before saving."""
         self.folded_name = fold(self.name)
         if update_fields is not None:
             update_fields = {*update_fields, "folded_name"}
         super().save(update_fields=update_fields, **kwargs)
 
     def get_absolute_url(self) -> str:
-        """The city's page."""
         return reverse("booking:city", args=[self.pk])
 
 
 class Event(models.Model):
-    """Something to go to, with a limited number of seats."""
+    """An event in a city, with a limited number of seats."""
 
     class Kind(models.TextChoices):
-        """What sort of evening it is."""
+        """The category of an event, by which visitors can filter."""
 
         CONCERT = "concert", "Concert"
         THEATRE = "theatre", "Theatre"
@@ -111,12 +112,11 @@ class Event(models.Model):
         return self.title
 
     def get_absolute_url(self) -> str:
-        """The event's page."""
         return reverse("booking:event", args=[self.pk])
 
     @property
     def seats_left(self) -> int:
-        """Seats that can still be booked."""
+        """The number of seats that can still be booked."""
         return self.seats - self.seats_taken
 
 
@@ -134,8 +134,8 @@ class Booking(models.Model):
     class Meta:
         ordering: ClassVar = ["event__starts_at", "event", "seat"]
         constraints: ClassVar = [
-            # Checked at the booking's place in the log: whatever two nodes believed when they
-            # began, one of them gets the seat.
+            # Each node checks this when it applies the booking's log entry. So even if two nodes
+            # both saw the seat as free, only one booking succeeds.
             models.UniqueConstraint(fields=["event", "seat"], name="seat_sold_once"),
         ]
 
@@ -144,7 +144,7 @@ class Booking(models.Model):
 
 
 class Pair(models.Model):
-    """A key and its value."""
+    """One key and its value in the key-value store."""
 
     key = models.CharField(max_length=200, primary_key=True)
     value = models.TextField(blank=True)

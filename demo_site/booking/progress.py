@@ -1,4 +1,5 @@
-"""A progress bar for commands: one line on a terminal, a line each tenth elsewhere."""
+"""A progress bar for commands. It updates one line on a terminal, and otherwise prints every
+10 %."""
 
 from __future__ import annotations
 
@@ -12,7 +13,8 @@ BAR_WIDTH = 30
 
 
 class ProgressBar:
-    """Counts up to `total`; `start` of them were done before."""
+    """Shows progress towards `total` items, of which `start` were already done in an
+    earlier run."""
 
     def __init__(self, out: OutputWrapper, label: str, *, total: int, start: int = 0) -> None:
         self._out = out
@@ -23,7 +25,7 @@ class ProgressBar:
         self._tenth = -1
 
     def advance(self, count: int) -> None:
-        """`count` more are done."""
+        """Count `count` more items as done, and update the display."""
         self._done += count
         tenth = 10 * self._done // max(self._total, 1)
         if self._out.isatty():
@@ -34,7 +36,7 @@ class ProgressBar:
         self._tenth = tenth
 
     def finish(self) -> None:
-        """Leave the last state on a line of its own."""
+        """End the bar's line on a terminal, so that later output does not overwrite it."""
         if self._out.isatty():
             self._out.write("")
 

@@ -1,4 +1,4 @@
-"""Periodic tasks of the booking site; `CELERY_BEAT_SCHEDULE` says when."""
+"""The booking site's periodic tasks, which the setting `CELERY_BEAT_SCHEDULE` schedules."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["expire_unpaid", "mail_ticket"]
 
 @shared_task
 def expire_unpaid() -> int:
-    """Give back all seats that were not paid in time; how many."""
+    """Cancel all bookings that were not paid in time, and return their number."""
     late = Event.objects.filter(
         bookings__paid_at=None, bookings__booked_at__lt=timezone.now() - PAY_WITHIN
     )

@@ -1,4 +1,4 @@
-"""Pages of the booking site.  They read this node's own database and write through the log."""
+"""Pages of the booking site. They read this node's own database and write through the log."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _upcoming() -> QuerySet[Event]:
 
 @require_GET
 def events(request: HttpRequest) -> HttpResponse:
-    """The first page: what is on, and where."""
+    """Show the home page, which lists upcoming events and can search and filter them."""
     query = request.GET.get("q", "").strip()
     kind = request.GET.get("kind", "")
     found = _upcoming()
@@ -61,7 +61,7 @@ def events(request: HttpRequest) -> HttpResponse:
 
 @require_GET
 def cities(request: HttpRequest) -> HttpResponse:
-    """Search among all cities; the largest first."""
+    """List the cities that match a search, largest first."""
     query = request.GET.get("q", "").strip()
     found = City.objects.select_related("country")
     if query:
@@ -74,7 +74,7 @@ def cities(request: HttpRequest) -> HttpResponse:
 
 @require_GET
 def city(request: HttpRequest, geoname_id: int) -> HttpResponse:
-    """One city and what is on there."""
+    """Show one city and its upcoming events."""
     shown = get_object_or_404(City.objects.select_related("country"), pk=geoname_id)
     context = {"city": shown, "events": _upcoming().filter(city=shown)}
     return render(request, "booking/city.html", context)
@@ -82,7 +82,7 @@ def city(request: HttpRequest, geoname_id: int) -> HttpResponse:
 
 @require_GET
 def event(request: HttpRequest, event_id: int) -> HttpResponse:
-    """One event with its seats."""
+    """Show one event with its seating plan."""
     shown = get_object_or_404(Event.objects.select_related("city__country"), pk=event_id)
     owners = dict(shown.bookings.values_list("seat", "user_id"))
     mine = request.user.pk
@@ -108,7 +108,7 @@ def _seat_state(owner: int | None, user_id: int | None) -> str:
 
 @require_POST
 def book(request: HttpRequest, event_id: int) -> HttpResponse:
-    """Book the seats picked on the plan, or any."""
+    """Book the seats that the visitor picked, or the requested number of any free seats."""
     shown = get_object_or_404(Event, pk=event_id)
     if not isinstance(request.user, User):
         return redirect_to_login(shown.get_absolute_url())
@@ -136,7 +136,7 @@ def book(request: HttpRequest, event_id: int) -> HttpResponse:
 @require_GET
 @login_required
 def bookings(request: HttpRequest) -> HttpResponse:
-    """The user's own seats."""
+    """List the user's bookings."""
     mine = Booking.objects.filter(user=request.user.pk).select_related("event__city__country")
     minutes = PAY_WITHIN.seconds // 60
     return render(request, "booking/bookings.html", {"bookings": mine, "minutes": minutes})
@@ -145,7 +145,7 @@ def bookings(request: HttpRequest) -> HttpResponse:
 @require_POST
 @login_required
 def pay_booking(request: HttpRequest, booking_id: int) -> HttpResponse:
-    """Pay for a seat, with nothing but a click."""
+    """Mark a booking as paid. The demo takes no real payment."""
     assert isinstance(request.user, User)
     try:
         paid = pay(booking_id, request.user)
@@ -158,7 +158,7 @@ def pay_booking(request: HttpRequest, booking_id: int) -> HttpResponse:
 @require_POST
 @login_required
 def cancel_booking(request: HttpRequest, booking_id: int) -> HttpResponse:
-    """Give a seat back."""
+    """Cancel one of the user's bookings."""
     assert isinstance(request.user, User)
     try:
         freed = cancel(booking_id, request.user)
@@ -170,7 +170,7 @@ def cancel_booking(request: HttpRequest, booking_id: int) -> HttpResponse:
 
 @require_http_methods(["GET", "HEAD", "POST"])
 def sign_up(request: HttpRequest) -> HttpResponse:
-    """Make an account, which every node knows at once."""
+    """Create an account, which is valid on every node, and log the user in."""
     form: UserCreationForm[Any] = UserCreationForm(request.POST or None)
     if request.method == "POST" and form.is_valid():
         login(request, form.save())
@@ -179,5 +179,6 @@ def sign_up(request: HttpRequest) -> HttpResponse:
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
-    """The last resort; explains a write that failed outside a view, such as a session's."""
+    """Handle errors raised outside a view, and explain a failed write such as saving
+    the session."""
     return unavailable(request, sys.exception()) or plain_server_error(request)

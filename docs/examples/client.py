@@ -1,6 +1,6 @@
-"""Asks the servers: goes to the leader, and repeats a write whose outcome is unknown.
+"""A client for `server.py`, which finds the leader and retries writes with an unknown outcome.
 
-That is safe here, since setting a key twice changes nothing.
+Retrying is safe here, since setting a key twice changes nothing.
 """
 
 import socket
@@ -9,9 +9,9 @@ import time
 from itertools import cycle
 
 
-def ask(addresses: list[str], line: str, patience_s: float = 30) -> str:
+def ask(addresses: list[str], line: str, timeout_s: float = 30) -> str:
     """Ask the known leader, or one node after the other, until one answers."""
-    others, reply, end = cycle(addresses), "no node answers", time.monotonic() + patience_s
+    others, reply, end = cycle(addresses), "no node answers", time.monotonic() + timeout_s
     address = next(others)
     while time.monotonic() < end:
         host, _, port = address.rpartition(":")

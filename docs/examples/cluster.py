@@ -1,4 +1,5 @@
-"""Nodes in one process.  No threads and no sleeps: each run with the same seed is the same."""
+"""Runs several nodes in one process, without threads or sleeps, so that a seed determines
+the run."""
 
 import random
 from collections import deque

@@ -1,4 +1,4 @@
-"""Writes, reads, a snapshot, a replaced member, a transfer of leadership, a power failure."""
+"""Shows writes, reads, a snapshot, a replaced member, a leadership transfer and a power failure."""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,7 +23,7 @@ def main(folder: Path) -> None:
     except Rejected as refusal:
         print(refusal)
 
-    # A follower refuses writes and names the leader.  Its reads are linearizable.
+    # A follower refuses writes and names the leader. Its reads are linearizable.
     leaving, follower = next((n, node) for n, node in cluster.nodes.items() if node is not leader)
     try:
         follower.propose(b"colour=green", cluster.now_ms)
@@ -31,13 +31,13 @@ def main(folder: Path) -> None:
         assert refusal.leader == leader.name
     assert cluster.get(follower, "colour") == "blue"
 
-    # After enough writes the leader takes a snapshot, and its log loses the beginning.  So a new
+    # After enough writes the leader takes a snapshot, and its log loses the beginning. So a new
     # node starts from the snapshot.
     for number in range(200):
         cluster.set(f"key {number}", number)
     assert leader.log.first_index > 1
 
-    # n4 joins as a learner.  Once it has caught up, one change replaces another node by it.
+    # n4 joins as a learner. Once it has caught up, one change replaces another node by it.
     cluster.start("n4")
     cluster.result(leader.change([AddLearner("n4")], cluster.now_ms))
 

@@ -1,4 +1,4 @@
-"""The state machine of these examples: a text for each key."""
+"""The state machine of these examples, a key-value store."""
 
 import json
 from typing import Any
@@ -9,13 +9,13 @@ class Rejected(Exception):
 
 
 class KeyValues:
-    """The state machine: a text for each key."""
+    """A state machine that stores one string for each key."""
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
 
     def apply(self, command: bytes) -> Any:
-        """Set `key=value` and return the previous value.  Errors are returned, never raised."""
+        """Set `key=value` and return the previous value. Errors are returned, never raised."""
         key, equals, value = command.decode(errors="replace").partition("=")
         if not equals:
             return Rejected("a command is key=value")

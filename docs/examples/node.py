@@ -1,7 +1,7 @@
 """A complete driver: one `RaftCore` with its log, snapshots and state machine.
 
 It takes any state machine with the methods of `Machine`, and any network: `send` brings a packet to
-another node, and may lose it.  One thread does everything and waits for the disk.
+another node, and may lose it. One thread does everything and waits for the disk.
 """
 
 import random
@@ -46,8 +46,8 @@ from raftcore.storage import (
     starting_point,
 )
 
-CALLERS = (Refused, TypeError, ValueError)
-"""What the core raises for a caller's mistake: nothing has happened, and the node continues."""
+REQUEST_ERRORS = (Refused, TypeError, ValueError)
+"""The errors that the core raises for a bad request. They change nothing, so the node continues."""
 
 
 class Machine(Protocol):
@@ -57,7 +57,7 @@ class Machine(Protocol):
     def load(self, state: bytes) -> None: ...
 
 
-class Outcome(Exception):
+class RequestFailed(Exception):
     """The request failed, or its outcome is unknown: the text says which."""
 
 
@@ -66,7 +66,7 @@ class Stopped(Exception):
 
 
 class Node:
-    """The driver of one core.  Each method takes the current time.
+    """The driver of one core. Each method takes the current time.
 
     `send` takes a packet for a member, and returns false if it knows that the packet is lost.
     """
@@ -112,26 +112,27 @@ class Node:
     # ---------------------------------------------------------------- requests
 
     def propose(self, command: bytes, now_ms: int) -> Future[Any]:
-        """Done once this node has applied it; the result is that of the state machine."""
+        """Propose a command. The future has the state machine's result once this node
+        applies it."""
         return self._append(self.core.propose, command, now_ms)
 
     def change(self, changes: Sequence[Change], now_ms: int) -> Future[Any]:
-        """Change the membership; done once the new one is committed."""
+        """Change the membership. The future is done once the new membership is committed."""
         return self._append(self.core.change_membership, changes, now_ms)
 
     def read(self, query: Any, now_ms: int) -> Future[Any]:
-        """A linearizable read, on any member but a witness."""
+        """Run a query as a linearizable read, which works on any member except a witness."""
         with self._input(now_ms):
             outcome = _outcome()
             self.reads[self.core.read_index(now_ms)] = query, outcome
         return outcome
 
     def transfer(self, to: str | None, now_ms: int) -> None:
-        """Hand over leadership, to the best voter if `to` is None.
+        """Transfer leadership to `to`, or to the voter with the longest log if `to` is None.
 
-        `role_changed` reports the end.
+        The callback `role_changed` reports when this node has stepped down.
         """
-        with self._input(now_ms, *CALLERS):
+        with self._input(now_ms, *REQUEST_ERRORS):
             self.core.transfer_leadership(to, now_ms)
 
     # ---------------------------------------------------------------- events
@@ -154,12 +155,12 @@ class Node:
                 self.core.snapshot_arrived(message, now_ms)
 
     def timer(self, now_ms: int) -> None:
-        """Call this at `core.next_timer()`."""
+        """Run the core's timers. Call this at the time that `core.next_timer()` returns."""
         with self._input(now_ms):
             self.core.handle_timer(now_ms)
 
     def stop(self, why: BaseException | None = None) -> None:
-        """Stop, and end all waiting requests.  `core` stays as it is, role included."""
+        """Stop the node and fail all waiting requests. `core` keeps its last state and role."""
         if self.stopped is None:
             self.stopped = why or Stopped("stop() was called")
             self.log.close()
@@ -167,33 +168,33 @@ class Node:
             self.entries.clear()
             self.reads.clear()
             for _, outcome in waiting:
-                outcome.set_exception(Outcome("unknown: this node has stopped"))
+                outcome.set_exception(RequestFailed("unknown: this node has stopped"))
 
     # ---------------------------------------------------------------- effects
 
     @contextmanager
-    def _input(self, now_ms: int, *callers: type[Exception]) -> Iterator[None]:
-        """Run an input and its effects.
+    def _input(self, now_ms: int, *harmless: type[Exception]) -> Iterator[None]:
+        """Wrap one input to the core, and carry out its effects afterwards.
 
-        Any error stops this node, except `callers` from the input.
+        Any error stops this node, unless the input itself raised one of the types in `harmless`.
         """
         if self.stopped is not None:
             raise Stopped(f"{self.name} has stopped: {self.stopped!r}")
         self.now_ms = now_ms
         try:
             yield
-            callers = ()  # an error in an effect is never the caller's
+            harmless = ()  # an error in an effect is never the caller's
             while effects := self.core.take_effects():
                 for effect in effects:
                     self._carry_out(effect)
-        except callers:
+        except harmless:
             raise
         except Exception as error:  # InvariantViolation, LogFailed, ...
             self.stop(error)
             raise
 
     def _append(self, method: Any, what: Any, now_ms: int) -> Future[Any]:
-        with self._input(now_ms, *CALLERS):
+        with self._input(now_ms, *REQUEST_ERRORS):
             index, term = method(what, now_ms)
             outcome = _outcome()
             self.entries[index].append((term, outcome))
@@ -215,7 +216,7 @@ class Node:
                         if term == entry.term:
                             _settle(outcome, result)
                         else:
-                            _settle(outcome, Outcome("lost: another entry has this index"))
+                            _settle(outcome, RequestFailed("lost: another entry has this index"))
                 self.core.applied(effect.entries[-1].index)
             case ReadReady():
                 query, outcome = self.reads.pop(effect.read_id)
@@ -224,7 +225,7 @@ class Node:
                 except Exception as error:  # a query changes nothing, so the node continues
                     _settle(outcome, error)
             case ReadRefused():
-                _settle(self.reads.pop(effect.read_id)[1], Outcome(effect.reason))
+                _settle(self.reads.pop(effect.read_id)[1], RequestFailed(effect.reason))
             case RoleChanged():
                 self.role_changed(effect)
             case TakeSnapshot():
@@ -251,16 +252,17 @@ class Node:
                 self.core.applied(effect.meta.index)
                 for index in [i for i in self.entries if i <= effect.meta.index]:
                     for _, outcome in self.entries.pop(index):
-                        _settle(outcome, Outcome("unknown: a snapshot replaced this entry"))
+                        _settle(outcome, RequestFailed("unknown: a snapshot replaced this entry"))
 
     def _send(self, to: str, message: Any, state: bytes | None = None) -> bool:
-        """The first byte tells `SendSnapshot` from `Send`: `core.receive` takes only the latter."""
+        """Send a packet whose first byte tells the receiver whether it carries a
+        snapshot's state."""
         encoded = encode_message(message)
         head = (0 if state is None else 1).to_bytes(1) + len(encoded).to_bytes(4)
         return self.send(to, head + encoded + (state or b""))
 
     def _keep(self, meta: SnapshotMeta, state: bytes) -> bool:
-        """Make a snapshot durable; false if that fails, for instance on a full disk."""
+        """Store a snapshot durably. Return False if that fails, for instance on a full disk."""
         try:
             writer = self.snapshots.begin(meta)
             writer.write(state)

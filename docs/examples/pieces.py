@@ -1,4 +1,4 @@
-"""A snapshot in pieces, over a network that loses a fifth of them."""
+"""Transfers a snapshot in chunks over a network that loses a fifth of them."""
 
 import random
 from contextlib import closing
@@ -18,7 +18,7 @@ from raftcore.storage import DiskSnapshots, SnapshotFailed, SnapshotWriter
 
 
 class Receiver:
-    """The follower's side: what its transport does with a chunk."""
+    """The follower's end of the transfer, which writes the chunks to a snapshot store."""
 
     def __init__(self, folder: Path) -> None:
         self.store, self.receiver = DiskSnapshots(folder), SnapshotReceiver("n2")
@@ -49,7 +49,7 @@ def main(folder: Path) -> None:
     store, follower = DiskSnapshots(folder / "n1"), Receiver(folder / "n2")
     writer = store.begin(SnapshotMeta(10, 1, 0, Membership(frozenset({"n1", "n2"}))))
     writer.write(random.Random(1).randbytes(3_000_000))
-    message = Snapshot(term=1, leader="n1", session=1, meta=writer.commit())  # of a SendSnapshot
+    message = Snapshot(term=1, leader="n1", session=1, meta=writer.commit())  # from SendSnapshot
 
     network, now_ms = random.Random(2), 0
     with closing(store.open(message.meta)) as reader:

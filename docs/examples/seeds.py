@@ -7,7 +7,7 @@ from tempfile import TemporaryDirectory
 from raftcore import NotLeader
 
 from cluster import Cluster
-from node import Outcome
+from node import RequestFailed
 
 
 def run(seed: int, folder: Path) -> None:
@@ -28,7 +28,7 @@ def run(seed: int, folder: Path) -> None:
                 cluster.start(name)
             cluster.result(outcome)
             number += 1
-        except (NotLeader, Outcome):
+        except (NotLeader, RequestFailed):
             pass  # failed or unknown: setting the key again is harmless
     cluster.loss = 0
     cluster.set("end", "true")

@@ -1,7 +1,7 @@
-"""One node of the store as a process.
+"""Runs one node of the key-value store as a process.
 
-Members connect to its port and clients to the next one, with one line per question and answer.  It
-exits when its node has stopped, so that a supervisor can restart it.
+Members connect to the node's port. Clients connect to the next port, send one line and get one line
+back. The process exits when its node has stopped, so that a supervisor can restart it.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from pathlib import Path
 from raftcore import AddLearner, Config, Membership, NotLeader, Promote, Refused, Remove
 
 from machine import KeyValues, Rejected
-from node import Outcome, Stopped
+from node import RequestFailed, Stopped
 from tcp import Address, TcpNode
 
 
@@ -56,7 +56,7 @@ async def serve(
             reply = "leader {}:{}".format(*address) if address else "leader"
         except (Refused, Rejected, ValueError) as refusal:
             reply = f"refused: {refusal}"
-        except (Outcome, Stopped) as error:
+        except (RequestFailed, Stopped) as error:
             reply = f"again: {error}"
         writer.write(f"{reply}\n".encode())
         await writer.drain()
@@ -72,7 +72,7 @@ async def main(own: str, folder: str, *founders: str) -> None:
     machine = KeyValues()
 
     def address(member: str) -> Address | None:
-        """The command line has the founders' addresses, the store those of other members."""
+        """Return a member's address: a founder's from the command line, others' from the store."""
         known = book.get(member) or machine.query(f"address/{member}")
         return parsed(known) if known else None
 

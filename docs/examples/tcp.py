@@ -14,7 +14,7 @@ from node import Machine, Node, Stopped
 
 PACKET_BYTES_MAX = 1 << 26
 WAITING_BYTES_MAX = 1 << 27
-"""Waiting for one member.  Packets beyond this are dropped; Raft sends them again."""
+"""The most bytes queued for one member. Further packets are dropped, and Raft sends them again."""
 CONNECT_S, WRITE_S, PAUSE_S = 3, 30, 1
 
 Address = tuple[str, int]
@@ -39,9 +39,9 @@ class Link:
 
     async def run(self) -> None:
         while True:
-            with suppress(OSError):  # TimeoutError is one
+            with suppress(OSError):  # This includes TimeoutError.
                 await self.deliver()
-            self.packets.clear()  # outdated
+            self.packets.clear()  # The queued packets are outdated by now.
             self.waiting_bytes = 0
             await asyncio.sleep(PAUSE_S)
 
@@ -89,7 +89,7 @@ class TcpNode:
         return int(self.loop.time() * 1000)  # monotonic
 
     def call(self, method: Callable[..., Any], *arguments: Any) -> Any:
-        """Give the node an input.  Then set the timer anew, or notice that the node has stopped."""
+        """Give the node an input. Then set the timer anew, or notice that the node has stopped."""
         try:
             return method(*arguments, self.now_ms())
         finally:

@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 from raftcore import Membership
 
 from cluster import Cluster
-from node import Outcome
+from node import RequestFailed
 
 FOUNDERS = Membership(frozenset({"n1", "n2", "w"}), witnesses=frozenset({"w"}))
 SETTINGS = {"snapshot_log_bytes": 1000, "snapshot_trailing_entries": 2}
@@ -22,18 +22,18 @@ def main(folder: Path) -> None:
     cluster.until(lambda: witness.log.first_index > 1)  # compacted, though it keeps no snapshots
     try:
         cluster.get(witness, "number")
-    except Outcome as refusal:
+    except RequestFailed as refusal:
         print(refusal)
 
-    # While it is down, the others compact the entries that it needs.  Then it gets the metadata of
-    # a snapshot.
+    # While the witness is down, the others compact the entries that it needs. So after its restart
+    # it gets the metadata of a snapshot.
     cluster.crash("w")
     for number in range(100, 200):
         cluster.set("number", number)
     witness = cluster.start("w", witness=True, **SETTINGS)
     cluster.until(lambda: witness.core.commit_index == cluster.leader().core.commit_index)
 
-    # With its vote, one of the two other machines is enough.
+    # With the witness's vote, one of the two other machines is enough.
     cluster.crash(cluster.leader().name)
     cluster.set("number", 200)
     assert cluster.get(cluster.leader(), "number") == "200"

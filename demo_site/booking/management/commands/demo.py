@@ -1,6 +1,7 @@
-"""`manage.py demo`: a whole cluster on this machine, to try things on.
+"""`manage.py demo` runs a whole cluster on this machine, for trying things out.
 
-Each node is three processes, a `raftnode`, a site and a worker for tasks, with its files in `.demo/<node>/`.
+Each node has three processes: a `raftnode`, a web server and a Celery worker. The node's files are
+in `.demo/<node>/`.
 """
 
 from __future__ import annotations
@@ -44,13 +45,12 @@ COLOURS = (36, 35, 33, 32, 34, 31)
 
 
 class Command(BaseCommand):
-    """Thin: the processes are `demo_site.supervisor`'s."""
+    """Starts or stops the demo cluster, whose processes `demo_site.supervisor` manages."""
 
     help = "Starts a cluster with its sites on this machine; Ctrl-C stops it."
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """The options."""
         parser.add_argument("--nodes", type=int, help="how many (default: 3, or as many as before)")
         parser.add_argument(
             "--base-port",
@@ -68,14 +68,13 @@ class Command(BaseCommand):
     def handle(
         self, *, nodes: int | None, base_port: int | None, detach: bool, stop: bool, **options: Any
     ) -> None:
-        """Start or stop."""
         folder = demo_folder()
         if stop:
             return self._stop(folder)
         layout = self._layout(folder, nodes, base_port)
         self._refuse_if_running(folder)
         if taken := _taken_ports(layout):
-            raise CommandError(_about_ports(taken, folder))
+            raise CommandError(_ports_error(taken, folder))
         save_layout(folder, layout)
         for node_id in layout.node_ids:
             (folder / node_id).mkdir(parents=True, exist_ok=True)
@@ -95,7 +94,7 @@ class Command(BaseCommand):
         if not 1024 <= layout.base_port <= 65535 - 1000 - NODES_MAX:
             raise CommandError("--base-port must be from 1024 to 64526.", returncode=2)
         if saved and saved != layout:
-            # The log holds the nodes and their addresses since the cluster was formed.
+            # The Raft log has recorded the nodes and their addresses since the bootstrap.
             raise CommandError(
                 f"The data in {folder} belongs to {saved.nodes} nodes from port "
                 f"{saved.base_port + 1}: their addresses are in its log. Start without PORT, "
@@ -135,14 +134,14 @@ class Command(BaseCommand):
             supervisor.start(node_id, "node", "raftnode")
         for node_id in layout.node_ids:
             ready = f"{layout.raft_url(node_id)}/raft/v1/health/ready"
-            self._wait(supervisor, lambda url=ready: _answers(url))
+            self._wait(supervisor, lambda url=ready: _responds(url))
         prepare = supervisor.start("n1", "setup", "prepare_demo")
         self._wait(supervisor, lambda: prepare.exit_code == 0)
         prepare.reported = True
         for node_id in layout.node_ids:
             supervisor.start(node_id, "site", "serve")
         for node_id in layout.node_ids:
-            self._wait(supervisor, lambda n=node_id: _answers(layout.site_url(n)))
+            self._wait(supervisor, lambda n=node_id: _responds(layout.site_url(n)))
         if supervisor.stopping.is_set():
             return
         self._addresses(layout, time.monotonic() - started)
@@ -152,23 +151,27 @@ class Command(BaseCommand):
             supervisor.start(node_id, "worker", "work")
 
     def _wait(self, supervisor: Supervisor, done: Any) -> None:
-        """Wait for a condition; nothing may die meanwhile."""
+        """Wait until `done()` is true. Raise `CommandError` on a timeout, or if a child process
+        fails.
+        """
         deadline = time.monotonic() + START_TIMEOUT_S
         while not supervisor.stopping.is_set() and not done():
             if dead := [child for child in supervisor.ended() if child.exit_code]:
-                raise CommandError(_obituary(dead[0]))
+                raise CommandError(_exit_report(dead[0]))
             if time.monotonic() >= deadline:
                 raise CommandError(f"Not ready after {START_TIMEOUT_S:.0f} s; the log says why.")
             supervisor.stopping.wait(POLL_S)
 
     def _watch(self, supervisor: Supervisor) -> None:
-        """Report children that end; the others go on, which is the point of a cluster."""
+        """Report each child process that ends, and leave the others running, until the demo is
+        stopped.
+        """
         while not supervisor.stopping.wait(POLL_S):
             for child in supervisor.ended():
                 node_id, kind = child.name.split()
                 if kind == "import" and child.exit_code == 0:
                     continue
-                self.stdout.write(self.style.ERROR(_obituary(child)))
+                self.stdout.write(self.style.ERROR(_exit_report(child)))
                 verb = VERBS[kind]
                 self.stdout.write(
                     "The others go on. Start it again, in another terminal (Ctrl-C here will stop "
@@ -188,12 +191,13 @@ class Command(BaseCommand):
         self.stdout.write("\n".join([*lines, ""]))
 
     def _printer(self, layout: Layout) -> Any:
-        """A function that prints one line of a child with its name before it."""
+        """Return a function that prints a line of a child's output, prefixed with the
+        child's name."""
         lock = threading.Lock()
         colours = {n: COLOURS[i % len(COLOURS)] for i, n in enumerate(layout.node_ids)}
         coloured = self.stdout.isatty() and not os.environ.get("NO_COLOR")
 
-        def say(name: str, line: str) -> None:
+        def print_line(name: str, line: str) -> None:
             label = f"{name:<9} │"
             if coloured:
                 label = f"\033[{colours[name.split()[0]]}m{label}\033[0m"
@@ -201,7 +205,7 @@ class Command(BaseCommand):
                 self.stdout.write(f"{label} {line}")
                 self.stdout.flush()
 
-        return say
+        return print_line
 
     # In the background
 
@@ -219,7 +223,7 @@ class Command(BaseCommand):
             )
         deadline = time.monotonic() + START_TIMEOUT_S
         for node_id in layout.node_ids:
-            while not _answers(layout.site_url(node_id)):
+            while not _responds(layout.site_url(node_id)):
                 if process.poll() is not None or time.monotonic() >= deadline:
                     self._stop(folder)
                     text = "\n".join(log_path.read_text().splitlines()[-30:])
@@ -235,7 +239,7 @@ class Command(BaseCommand):
         if not running and not by_hand:
             self.stdout.write("No demo is running.")
             return
-        # A supervisor stops the others in order, those that were started by hand among them.
+        # The supervisor stops all other processes in order, even those started by hand.
         supervisors = [process for process in running if process.name == "demo"]
         for process in supervisors:
             process.signal(signal.SIGTERM)
@@ -248,7 +252,7 @@ class Command(BaseCommand):
 
 
 def _taken_ports(layout: Layout) -> list[int]:
-    """Those of its ports that another program has."""
+    """Return the layout's ports that cannot be bound, usually because another program uses them."""
     taken = []
     for node_id in layout.node_ids:
         for port in (layout.raft_port(node_id), layout.site_port(node_id)):
@@ -263,8 +267,9 @@ def _taken_ports(layout: Layout) -> list[int]:
     return taken
 
 
-def _about_ports(taken: list[int], folder: Path) -> str:
-    """What to do where ports are taken: data that is there is bound to its addresses."""
+def _ports_error(taken: list[int], folder: Path) -> str:
+    """Return an error message that names the ports in use and explains how to switch to
+    free ones."""
     one = len(taken) == 1
     ports = f"port{'' if one else 's'} {', '.join(map(str, taken))} {'is' if one else 'are'}"
     lines = [f"Nothing was started: {ports} in use by another program. End it, or use other ports:"]
@@ -277,7 +282,7 @@ def _about_ports(taken: list[int], folder: Path) -> str:
     return "\n".join(lines)
 
 
-def _answers(url: str) -> bool:
+def _responds(url: str) -> bool:
     try:
         with urllib.request.urlopen(url, timeout=5) as response:  # noqa: S310
             return bool(response.status == 200)
@@ -285,9 +290,9 @@ def _answers(url: str) -> bool:
         return False
 
 
-def _obituary(child: Child) -> str:
+def _exit_report(child: Child) -> str:
     code = child.exit_code or 0
     how = signal.Signals(-code).name if code < 0 else f"exit code {code}"
     lines = "\n".join(f"    {line}" for line in child.last_lines)
-    said = f" It said last:\n{lines}" if lines else ""
-    return f"{child.name} ended ({how}).{said}"
+    output = f" It said last:\n{lines}" if lines else ""
+    return f"{child.name} ended ({how}).{output}"

@@ -1,4 +1,5 @@
-"""`manage.py prepare_demo`: what must be there before the demo's sites open."""
+"""`manage.py prepare_demo` creates the tables and data that the demo needs before its
+sites start."""
 
 from __future__ import annotations
 
@@ -12,12 +13,13 @@ FIRST_CITIES = 500
 
 
 class Command(BaseCommand):
-    """Idempotent; runs on one node, through the log, so that all have it."""
+    """Prepares the database on one node, from which the others replicate it. It is safe to run
+    again.
+    """
 
     help = "Migrates, makes the user admin/admin, the largest cities and some events."
 
     def handle(self, *, verbosity: int, **options: Any) -> None:
-        """Prepare."""
         call_command(
             "migrate", verbosity=max(verbosity - 1, 0), stdout=self.stdout, interactive=False
         )

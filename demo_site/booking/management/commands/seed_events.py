@@ -1,4 +1,4 @@
-"""`manage.py seed_events`: events in large cities, so that there is something to book."""
+"""`manage.py seed_events` creates events in large cities, so that there is something to book."""
 
 from __future__ import annotations
 
@@ -29,18 +29,15 @@ HOURS = (18, 19, 20, 21)
 
 
 class Command(BaseCommand):
-    """Idempotent: does nothing while enough is on."""
-
     help = "Makes events in the largest cities, unless enough are on already."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """The options."""
         parser.add_argument(
             "--count", type=int, default=96, help="how many should be on (default: %(default)s)"
         )
 
     def handle(self, *, count: int, **options: Any) -> None:
-        """Fill up to `count`."""
+        """Create events until `count` are upcoming. Do nothing if there are enough already."""
         now = timezone.now()
         there = Event.objects.filter(starts_at__gte=now).count()
         if there >= count:
@@ -67,6 +64,7 @@ class Command(BaseCommand):
                     starts_at=starts_at,
                 )
             )
-        # Two nodes that seed at once make the same events, of which each is kept once.
+        # Two nodes that seed at once create the same events, and a unique constraint drops the
+        # duplicates.
         Event.objects.bulk_create(made, ignore_conflicts=True)
         self.stdout.write(self.style.SUCCESS(f"{len(made)} events made."))

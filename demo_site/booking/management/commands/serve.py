@@ -1,7 +1,7 @@
-"""`manage.py serve`: this node's web site, for the demo.
+"""`manage.py serve` runs this node's web site for the demo.
 
-One thread a connection, static files included, stopped by SIGTERM after the requests it is in.
-A site that is more than a demo wants a real WSGI server: nothing in it would change.
+The server uses one thread per connection, also serves static files, and stops on SIGTERM. A real
+site would use a production WSGI server instead, with no change to its code.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ class StaticFiles(StaticFilesHandler):
     """Serves static files whether or not DEBUG is on."""
 
     def serve(self, request: Any) -> Any:
-        """One file, or 404."""
+        """Return the requested static file, or raise `Http404`."""
         return serve_static(request, self.file_path(request.path), insecure=True)
 
 
 class Server(ThreadedWSGIServer):
-    """Does not wait at shutdown for browsers that keep a connection open."""
+    """A WSGI server that does not wait at shutdown for browsers that keep a connection open."""
 
     daemon_threads = True
 
 
 class Handler(WSGIRequestHandler):
-    """Leaves successful requests for static files out of the log."""
+    """A request handler that does not log successful requests for static files."""
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
         if not (self.path.startswith("/static/") and str(args[1])[:1] in "23"):
@@ -51,16 +51,15 @@ class Handler(WSGIRequestHandler):
 
 
 class Command(BaseCommand):
-    """Binds loopback only."""
+    """Serves this node's site on the loopback interface only."""
 
     help = "Serves this node's site (RAFTDJANGO_NODE_ID says which node)."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """The options."""
         parser.add_argument("--port", type=int, help="default: this node's port in the demo")
 
     def handle(self, *, port: int | None, **options: Any) -> None:
-        """Serve until told to stop."""
+        """Serve requests until SIGTERM or SIGINT arrives."""
         node_id = get_settings().node_id
         port = port or current_layout().site_port(node_id)
         try:
@@ -85,7 +84,8 @@ class Command(BaseCommand):
 
 
 def catch_up() -> None:
-    """Wait until this node has applied what the cluster has: its first page then shows it."""
+    """Wait until this node has applied all committed writes, so that its first page is up
+    to date."""
     for alias in replicated_aliases():
         client = connect(alias)
         try:

@@ -1,6 +1,7 @@
-"""`manage.py work`: this node's scheduler and worker, for the demo.
+"""`manage.py work` runs this node's Celery scheduler and worker for the demo.
 
-One process has both, to be light.  A real site runs `celery -A demo_site worker` and `celery -A demo_site beat`.
+Both share one process to keep the demo light. A real site runs `celery -A demo_site worker` and
+`celery -A demo_site beat` separately.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ from raftdjango.conf import get_settings
 
 
 class Command(BaseCommand):
-    """The scheduler waits until it is the active one of the cluster."""
+    """Runs a worker and a scheduler. The scheduler stays idle while another node's is the active
+    one.
+    """
 
     help = "Runs tasks on this node (RAFTDJANGO_NODE_ID says which node)."
 
     def handle(self, **options: Any) -> None:
-        """Work until told to stop."""
         node_id = get_settings().node_id
         node_folder = demo_folder() / node_id
         register_site(node_folder, WORKER_FILE)

@@ -1,27 +1,29 @@
-"""Raft (Ongaro and Ousterhout) as a library: messages, proposals and the time in, effects out.
+"""Raft (Ongaro and Ousterhout) as a library that does no I/O.
 
-Nothing but the standard library and protobuf is needed; `docs/raftcore.md` is the guide.
+The program that uses the library, called the driver, passes messages, proposals and the time to a
+`RaftCore`. The core returns effects that tell the driver what to write, send and apply.
+`raftcore.effects` lists the driver's duties, and `docs/raftcore.md` is the guide. The library needs
+only the standard library and protobuf.
 
-Here is what every driver needs: `RaftCore`, its settings, inputs, effects, errors, and `align` for
-the start.  What a driver has to do with them is in `raftcore.effects`.  The modules, by layer; each
-uses those below it only:
+This module exports what every driver needs. The other modules form layers, and each imports only
+from the layers below it:
 
-    core                 `RaftCore`: inputs and the time in, effects out
-      trace, recording   what a core does, as lines, and done again
-      status             a picture of it for people
-    protocol/            the rules: elections, replication, membership, snapshots, reads, ...
-    state/               what a node keeps: log, terms, followers, what is on the way out, ...
-    quorum, changes      what a majority is; what a membership may become
-    codec, proto/        messages and memberships as bytes
-    effects, messages    what goes out, to the driver and to other members
-    config, errors
-    types                entries, memberships, what a snapshot stands for
+    core                 `RaftCore`, which takes inputs and returns effects
+      trace, recording   record a core's inputs and outputs, and replay them
+      status             a report of the core's state, for monitoring
+    protocol/            the rules: elections, replication, membership, snapshots, reads
+    state/               the data that the rules work on: log, term, vote, follower progress
+    quorum, changes      majority arithmetic; valid membership changes
+    codec, proto/        the encoding of messages and memberships
+    effects, messages    the core's output to the driver and to other members
+    config, errors       settings and exceptions
+    types                entries, memberships and snapshot metadata
 
-Beside these, for drivers, and used by none of them:
+Three more parts serve drivers; the core does not depend on their implementation:
 
-    starting             log and snapshot put in order before a core is made
-    storage/             the log and the snapshots, on disk and in memory
-    snapshot_stream/     a snapshot on its way, in pieces
+    starting             aligns the log with the newest snapshot before a core is created
+    storage/             log and snapshot stores, on disk and in memory
+    snapshot_stream/     transfers a snapshot in chunks
 """
 
 from raftcore.changes import (

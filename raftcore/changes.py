@@ -1,8 +1,8 @@
-"""Changes of membership: what a driver may ask for, and the membership that results.
+"""The membership changes that a driver may request, and the membership that results from them.
 
-These are pure functions of a membership; `reconfiguration` says when a leader may use them.  A
-change of one voter needs no joint configuration, since any majority of the old voters shares a node
-with any majority of the new ones (thesis §4.1).  A change of several needs one (paper §6).
+The functions here are pure; `protocol.reconfiguration` decides when a leader may use them. Changing
+one voter needs no joint configuration, since any majority of the old voters overlaps any majority
+of the new ones (thesis §4.1). Changing several voters needs one (paper §6).
 """
 
 from __future__ import annotations
@@ -22,25 +22,26 @@ class AddLearner:
 
     id: NodeId
     witness: bool = False
-    """It will store no data, neither as a learner nor as a voter."""
+    """Whether the node is a witness, which stores no data either as a learner or later as a voter.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class AddVoter:
-    """Make a learner that has caught up a voter.
+    """Promote a learner that has caught up to a voter, checking whether it is a witness.
 
-    A node that is not a learner yet is refused: until it had the whole log, it could keep the
+    A node that is not yet a learner is refused, because a voter that lacks the log could keep the
     cluster from committing (thesis §4.2.1).
     """
 
     id: NodeId
     witness: bool = False
-    """What the learner must have been added as."""
+    """Whether the learner is expected to be a witness. The change is refused on a mismatch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """Make a learner that has caught up a voter, whether witness or not."""
+    """Promote a learner that has caught up to a voter, whether or not it is a witness."""
 
     id: NodeId
 
@@ -54,7 +55,7 @@ class Demote:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Remove a member.  Its id is never used again: a machine that returns is a new member."""
+    """Remove a member. Its id is never used again: a machine that returns is a new member."""
 
     id: NodeId
 
@@ -63,27 +64,32 @@ Change = AddLearner | AddVoter | Promote | Demote | Remove
 
 
 class JointMode(Enum):
-    """Whether a change uses a joint configuration, and what ends it."""
+    """Whether a change goes through a joint configuration, and who ends that configuration."""
 
     AUTO = 1
-    """Only if several voters change; the leader leaves it by itself."""
+    """Use a joint configuration only if several voters change. The leader ends it by itself."""
     ALWAYS = 2
-    """Always; the leader leaves it by itself."""
+    """Always use a joint configuration. The leader ends it by itself."""
     EXPLICIT = 3
-    """Always, until the driver calls `RaftCore.leave_joint`."""
+    """Always use a joint configuration, which lasts until the driver calls `RaftCore.leave_joint`.
+    """
 
 
-def changed(
+def apply_changes(
     membership: Membership,
     changes: Sequence[Change],
     mode: JointMode,
     caught_up: Callable[[NodeId], bool],
 ) -> Membership:
-    """The membership to append after one that is not joint.  Raises `ChangeRefused`."""
+    """Return `membership`, which must not be joint, with `changes` applied.
+
+    The result is a joint configuration if `mode` calls for one. Raise `ChangeRefused` if a change
+    is invalid.
+    """
     _check_named(changes)
     target = membership
     for change in changes:
-        target = _with(target, change, caught_up)
+        target = _apply_change(target, change, caught_up)
     _check_voters(target)
     altered = membership.voters ^ target.voters
     if mode is JointMode.AUTO and len(altered) <= 1:
@@ -117,8 +123,8 @@ def _check_named(changes: Sequence[Change]) -> None:
             )
 
 
-def left(membership: Membership) -> Membership:
-    """What comes after a joint configuration."""
+def after_joint(membership: Membership) -> Membership:
+    """Return the membership that follows the joint configuration `membership`."""
     gone = membership.voters_outgoing - membership.voters - membership.learners_next
     return Membership(
         voters=membership.voters,
@@ -128,7 +134,7 @@ def left(membership: Membership) -> Membership:
     )
 
 
-def _with(
+def _apply_change(
     membership: Membership, change: Change, caught_up: Callable[[NodeId], bool]
 ) -> Membership:
     name, one = change.id, frozenset({change.id})

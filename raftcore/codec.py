@@ -1,8 +1,8 @@
-"""Encoding of messages, memberships and snapshot metadata: the edge of the core.
+"""Encodes messages, memberships and snapshot metadata, and validates them when decoding.
 
 Decoded values are well formed: ids are present, numbers are within bounds, terms do not decrease,
-and memberships are valid.  The core relies on this and checks only what depends on its own state.
-Other bytes raise `Malformed`.  The transport and the log limit sizes before they decode.
+and memberships are valid. The core relies on this, and checks only what depends on its own state.
+Invalid bytes raise `Malformed`. The transport and the log must limit sizes before they decode.
 """
 
 from __future__ import annotations
@@ -31,8 +31,11 @@ from raftcore.types import (
     columns,
 )
 
+__all__ = ["decode_membership", "decode_message", "encode_membership", "encode_message"]
+
 NUMBER_MAX = 2**63 - 1
-"""SQLite's largest integer: every index, term and time fits a column."""
+"""The largest index, term or time. It is SQLite's largest integer, so that each fits in a column.
+"""
 
 _KINDS = {kind.value: kind for kind in EntryKind}
 _KNOWN_KINDS = frozenset(_KINDS)
@@ -41,38 +44,38 @@ _Parsed = TypeVar("_Parsed", bound=ProtobufMessage)
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """A membership as a MEMBERSHIP entry's data; the same one always gives the same bytes."""
+    """Encode a membership as the data of a MEMBERSHIP entry. Equal memberships give equal bytes."""
     return _membership_out(membership).SerializeToString()
 
 
 def decode_membership(data: bytes) -> Membership:
-    """The membership that `encode_membership` made these bytes of."""
+    """Decode the result of `encode_membership`, or raise `Malformed`."""
     return _membership_in(_parse(pb.Membership(), data))
 
 
 def encode_snapshot_meta(meta: SnapshotMeta) -> bytes:
-    """What a snapshot stands for, as it is kept beside it; the same always gives the same bytes."""
+    """Encode a snapshot's metadata for storage. Equal metadata gives equal bytes."""
     return _snapshot_meta_out(meta).SerializeToString()
 
 
 def decode_snapshot_meta(data: bytes) -> SnapshotMeta:
-    """What `encode_snapshot_meta` made these bytes of."""
+    """Decode the result of `encode_snapshot_meta`, or raise `Malformed`."""
     return _snapshot_meta_in(_parse(pb.SnapshotMeta(), data))
 
 
 def encode_message(message: m.Message) -> bytes:
-    """A message as it travels."""
+    """Encode a message for the network."""
     if isinstance(message, m.AppendEntries):
         return pb.Message(append_entries=_append_entries_out(message)).SerializeToString()
     if isinstance(message, m.Snapshot):
         return pb.Message(snapshot=_snapshot_out(message)).SerializeToString()
-    kind = _PLAIN[type(message)]
+    kind = _FLAT[type(message)]
     body: dict[str, Any] = {kind.body: dict(zip(kind.names, kind.values(message), strict=True))}
     return pb.Message(**body).SerializeToString()
 
 
 def decode_message(data: bytes) -> m.Message:
-    """The message that `encode_message` made these bytes of; `Malformed` for any others."""
+    """Decode the result of `encode_message`, or raise `Malformed`."""
     parsed = _parse(pb.Message(), data)
     body = parsed.WhichOneof("body")
     if body is None:
@@ -81,7 +84,7 @@ def decode_message(data: bytes) -> m.Message:
         return _append_entries_in(parsed.append_entries)
     if body == "snapshot":
         return _snapshot_in(parsed.snapshot)
-    kind = _PLAIN_BY_BODY[body]
+    kind = _FLAT_BY_BODY[body]
     values = kind.values(getattr(parsed, body))
     if max(compress(values, kind.numbers)) > NUMBER_MAX:
         raise Malformed("a number out of range")
@@ -169,7 +172,7 @@ def _append_entries_out(message: m.AppendEntries) -> dict[str, Any]:
 def _append_entries_in(parsed: pb.AppendEntries) -> m.AppendEntries:
     term, prev, prev_term, commit, session = numbers = _APPEND_NUMBERS(parsed)
     _number(max(numbers))
-    # Lists: iterating over a repeated field ends with an exception, which is slow.
+    # Copy the repeated fields to lists. Iterating over one ends with an exception, which is slow.
     terms, kinds, times, data = parsed.terms[:], parsed.kinds, parsed.times_ms[:], parsed.data[:]
     count = len(terms)
     if not len(times) == len(kinds) == len(data) == count:
@@ -244,20 +247,26 @@ def _node_ids(values: Iterable[str]) -> frozenset[NodeId]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Plain:
-    """A message whose fields stand one by one in its schema, under the same names."""
+class _FlatMessage:
+    """The encoding of a message type whose dataclass and protobuf message have the same scalar
+    fields.
+    """
 
     message: Callable[..., m.Message]
     body: str
     names: tuple[str, ...]
     values: Callable[[object], tuple[Any, ...]]
-    """Reads them from a message or from its protobuf."""
+    """A function that returns the fields' values from either the dataclass or the protobuf message.
+    """
     numbers: tuple[bool, ...]
+    """For each field, whether it is an integer."""
     node_ids: tuple[bool, ...]
-    """Which of them are such; the others are booleans."""
+    """For each field, whether it is a node id. Fields that are neither integers nor ids are
+    booleans.
+    """
 
     @classmethod
-    def of(cls, kind: type[m.Message]) -> _Plain:
+    def of(cls, kind: type[m.Message]) -> _FlatMessage:
         names = tuple(field.name for field in fields(kind))
         types = [str(field.type) for field in fields(kind)]
         return cls(
@@ -270,9 +279,9 @@ class _Plain:
         )
 
 
-_PLAIN = {
-    kind: _Plain.of(kind)
+_FLAT = {
+    kind: _FlatMessage.of(kind)
     for kind in get_args(m.Message)
     if kind not in (m.AppendEntries, m.Snapshot)
 }
-_PLAIN_BY_BODY = {kind.body: kind for kind in _PLAIN.values()}
+_FLAT_BY_BODY = {kind.body: kind for kind in _FLAT.values()}

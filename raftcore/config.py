@@ -9,95 +9,117 @@ from raftcore.types import NodeId, is_node_id
 MIB = 1024 * 1024
 
 _TYPES: dict[object, tuple[type, ...]] = {"int": (int,), "bool": (bool,), "float": (int, float)}
-"""Of settings, by their annotation."""
+"""The Python types that a setting accepts, by the setting's annotation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One node's settings.  Times and limits may differ between nodes."""
+    """One node's settings. Times and limits may differ between nodes."""
 
     node_id: NodeId
 
     election_timeout_ms: int = 1000
-    """Without a leader for this long, a follower campaigns.  Each timeout is drawn between this and
-    twice this (paper §5.2)."""
+    """How long a follower waits without hearing from a leader before it campaigns. Each actual
+    timeout is drawn at random between this value and twice this value (paper §5.2).
+    """
 
     heartbeat_ms: int = 150
-    """Time between heartbeats.  Keep it well below the election timeout, so that one may get
-    lost."""
+    """The time between heartbeats. Keep it well below the election timeout, so that one lost
+    heartbeat does not cause an election.
+    """
 
     append_bytes_max: int = MIB
-    """Bytes of entries per AppendEntries.  A larger entry travels alone."""
+    """The most bytes of entries in one AppendEntries. A larger entry is sent in a message of its
+    own.
+    """
 
     inflight_max: int = 64
-    """Unanswered AppendEntries to one follower."""
+    """The most unacknowledged AppendEntries messages that the leader sends to one follower."""
 
     inflight_bytes_max: int = 8 * MIB
-    """Their bytes.  One message is always allowed."""
+    """The most unacknowledged bytes that the leader sends to one follower. One message is always
+    allowed, whatever its size.
+    """
 
     uncommitted_bytes_max: int = 64 * MIB
-    """Bytes of entries that wait for commitment, before the leader refuses proposals as busy."""
+    """The most bytes of uncommitted entries. Beyond this, the leader refuses proposals as busy."""
 
     apply_bytes_max: int = 16 * MIB
-    """Bytes of entries given out to be applied and not yet reported as applied."""
+    """The most bytes of entries that the driver has received in `Apply` effects but not yet
+    reported as applied.
+    """
 
     cache_bytes_max: int = 16 * MIB
-    """Bytes of recent entries kept in memory beyond the necessary ones, so that replication seldom
-    reads the disk."""
+    """How many bytes of recent entries the core caches, so that replication seldom reads the disk.
+    Entries that are not yet durable, committed and applied stay in memory in any case.
+    """
 
     write_stall_ms: int = 10_000
-    """A leader steps down when its disk has not finished a write for this long.  Its heartbeats
-    would prevent the election of a node that can write."""
+    """A leader steps down when its disk has not finished a write for this long. Otherwise its
+    heartbeats would prevent the election of a node that can write.
+    """
 
     priority: int = 1
-    """How much this node should lead.  Nodes with a higher priority campaign sooner, and a leader
-    hands over to them.  With 0 a node campaigns only after several election timeouts without a
-    leader: it votes, so its log may be the longest, and then no other node can be elected."""
+    """How strongly this node is preferred as leader. Nodes with a higher priority campaign sooner,
+    and a leader transfers leadership to them. A node with priority 0 campaigns only after several
+    election timeouts without a leader. It must campaign eventually, because its log may be the
+    longest, and then no other node can get its vote.
+    """
 
     witness: bool = False
-    """This node stores no data and never leads: it votes, and knows index and term of entries.  Set
-    it before the first start, for ever, if the membership names the node as a witness."""
+    """Whether this node is a witness, which votes and stores each entry's index and term, but
+    stores no command data and never leads. If the membership names the node as a witness, set this
+    before the first start and never change it.
+    """
 
     commit_stall_ms: int = 60_000
-    """A leader steps down when for this long its followers answer heartbeats but take no entries,
-    and nothing is committed: its entries may not get through.  Must be longer than the largest
-    entry travels.  0: never."""
+    """A leader steps down when, for this long, nothing commits and its followers answer heartbeats
+    but accept no entries, which suggests that the network drops its entries. The value must exceed
+    the time needed to send the largest entry. 0 disables the check.
+    """
 
     reads_max: int = 16_384
-    """Reads that may wait on this node, before it refuses more as busy."""
+    """The most reads that may wait on this node. Beyond this, the node refuses reads as busy."""
 
     lease_reads: bool = False
     """Answer reads from a lease instead of a round of heartbeats (thesis §6.4.1).
 
-    Reads then depend on clocks.  They can be stale if the rates of two clocks differ by more than
+    Reads then depend on clocks. They can be stale if the rates of two clocks differ by more than
     `clock_drift`, if a clock stops while its machine is suspended, or if the driver passes a time
-    that it read before it received the question.  Every member needs this setting and the same
+    that it read before it received the question. Every member needs this setting and the same
     `election_timeout_ms`: only then do voters keep their promise, also after a restart, not to vote
     for another node.
     """
 
     clock_drift: float = 0.1
-    """How much the rates of two members' clocks may differ, as a fraction.  A lease lasts
-    `election_timeout_ms / (1 + clock_drift)` from the sending of its heartbeats."""
+    """How much the rates of two members' clocks may differ, as a fraction. A lease lasts
+    `election_timeout_ms / (1 + clock_drift)` from the time at which the leader sent the heartbeats
+    that renewed it.
+    """
 
     snapshots: bool = False
-    """The driver takes, sends and installs snapshots (paper §7) when the core asks.  Without them
-    the log is never compacted.  Set it on all members or none, and never switch it off: other nodes
-    cannot send compacted entries.  A witness that needs compacted entries gets an `InstallSnapshot`
-    even without it."""
+    """Whether the driver takes, sends and installs snapshots (paper §7) when the core asks. Without
+    snapshots the log is never compacted. Set this on all members or on none, and never switch it
+    off, because a follower that needs compacted entries can only get a snapshot. Such a witness
+    gets an `InstallSnapshot` even if this is off.
+    """
 
     snapshot_log_bytes: int = 64 * MIB
-    """The core asks for a snapshot after this many bytes of applied entries.  0: never; the driver
-    takes one when it likes."""
+    """The core asks for a snapshot after this many bytes of applied entries. With 0 the core never
+    asks, and the driver decides when to take snapshots.
+    """
 
     snapshot_trailing_entries: int = 5_000
-    """Entries before a snapshot that the log keeps, so that a follower slightly behind gets entries
-    instead of the whole state."""
+    """How many entries before a snapshot the log keeps, so that a follower that is slightly behind
+    gets entries instead of the whole snapshot.
+    """
 
     gather_ms: int = 0
-    """How long a leader may hold back what no commit waits for: the commit index, and entries for
-    followers beyond the quickest majority.  Followers then write and apply several entries at once,
-    up to this much later.  `RaftCore.hurry` exempts a member.  0: all is sent at once."""
+    """How long a leader may delay messages that no commit depends on: updates of the commit index,
+    and entries for followers outside the fastest majority. Those followers then write and apply
+    entries in batches, up to this much later. `RaftCore.hurry` exempts a member. With 0 the leader
+    delays nothing.
+    """
 
     def __post_init__(self) -> None:
         if not is_node_id(self.node_id):

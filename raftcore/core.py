@@ -1,24 +1,27 @@
-"""The core: inputs and the time in, effects out.
+"""`RaftCore`, which takes inputs with the current time and returns effects.
 
-It never waits, reads a clock or uses a socket; it reads only older entries from the log.  The same
-inputs with the same random numbers give the same effects.
+The core never waits, reads a clock or uses a socket. Its only I/O is to read older entries through
+the `LogReader`. The same inputs and random numbers always give the same effects.
 
-A driver passes each input as it comes, then takes the effects of all inputs at once: a thousand
-proposals and messages then cost one write and one message to each follower.  `effects` says what to
-do with them.  After an `InvariantViolation` from any call, stop the node.
+A driver passes each input as it comes, then takes the effects of all inputs at once. A thousand
+proposals and messages then cost one write and one message to each follower. `raftcore.effects` says
+what to do with the effects. After an `InvariantViolation` from any call, stop the node.
 
-The way of a proposal, on a leader:
+A proposal on the leader takes these steps:
 
-1. `propose` -> `leader.propose` appends an entry to the log in memory, and returns its position.
-2. `take_effects` -> `leader.replicate` sends it to the followers, and `Node.take_writes` makes its
-   `Persist`: both leave at once.
-3. Followers take it in `follower.on_append_entries`, write it, and answer once it is durable.
-4. `persisted` on the leader, and `receive` -> `leader.on_append_entries_response` for each
-   follower, call `leader.commit`.  It raises the commit index once a majority of disks holds the
-   entry.
-5. `take_effects` -> `Applying.take` gives it out in an `Apply`.  Followers learn the new commit
-   index with the next message and do the same.
-6. `applied`: the state machine has applied it, and reads that waited for it continue.
+1. `propose` calls `leader.propose`, which appends an entry to the log in memory and returns its
+   index and term.
+2. `take_effects` calls `leader.replicate`, which sends the entry to the followers, and
+   `Node.take_writes`, which makes its `Persist`. The driver sends and writes in parallel.
+3. Each follower appends the entry in `follower.on_append_entries`, and acknowledges it once it is
+   durable.
+4. `persisted` (for the leader's own write) and `leader.on_append_entries_response` (for each
+   follower) call `leader.commit`, which raises the commit index once a majority has the entry on
+   disk.
+5. `take_effects` calls `ApplyState.take`, which returns the entry in an `Apply`. Followers learn
+   the new commit index from the next message and do the same.
+6. The driver calls `applied` when the state machine has applied the entry. Reads that waited for
+   the entry can then proceed.
 """
 
 from __future__ import annotations
@@ -48,11 +51,11 @@ from raftcore.messages import (
     TimeoutNow,
 )
 from raftcore.protocol import (
-    authority,
     compaction,
     election,
     follower,
     gathering,
+    heartbeats,
     leader,
     priority,
     reads,
@@ -89,7 +92,7 @@ _HANDLERS: dict[type[Message], Callable[[Node, Any], None]] = {
 
 
 class RaftCore:
-    """One member of one cluster.  Not safe for use by several threads at once."""
+    """The Raft protocol for one member of one cluster. It is not thread-safe."""
 
     def __init__(
         self,
@@ -103,12 +106,12 @@ class RaftCore:
         now_ms: int,
         trace: Trace | None = None,
     ) -> None:
-        """Start from what is on disk: `log`, `hard_state`, and the index that the state machine has
-        applied.
+        """Start from the durable state: `log`, `hard_state`, and the state machine's
+        `applied_index`.
 
-        `bootstrap` is the membership while the log holds none.  Without voters in it, the node
-        waits until a cluster adds it.  Times are from one monotonic clock.  `trace` receives every
-        event (`raftcore.trace`).
+        `bootstrap` is the membership to use while the log holds none. If it has no voters, the node
+        waits until a cluster adds it. All times must come from one monotonic clock. If `trace` is
+        given, it receives every event (see `raftcore.trace`).
         """
         _check_time(now_ms)
         if trace is not None:
@@ -144,7 +147,7 @@ class RaftCore:
         if trace is not None:
             recording.attach(self, trace)
 
-    # ------------------------------------------------------------------ looking
+    # ------------------------------------------------------------------ state
 
     @property
     def role(self) -> Role:
@@ -169,21 +172,23 @@ class RaftCore:
 
     @property
     def applied_index(self) -> int:
-        return self._node.applying.applied_index
+        return self._node.apply_state.applied_index
 
     @property
     def membership(self) -> Membership:
-        """The one in force: the latest in the log, committed or not."""
+        """The membership in force, which is the latest one in the log, committed or not."""
         return self._node.membership
 
     @property
     def membership_index(self) -> int:
-        """The entry that holds it; 0 while it is the one the log began with."""
+        """The index of the entry that holds `membership`, or 0 for the bootstrap membership."""
         return self._node.log.membership_index
 
     @property
     def removed(self) -> bool:
-        """This node was a member and is none any more.  Its driver may stop it for good."""
+        """Whether this node's removal from the cluster is committed, so that the driver may stop it
+        permanently.
+        """
         log = self._node.log
         return self._node.removed or (
             self._node.node_id in log.membership.removed
@@ -191,19 +196,19 @@ class RaftCore:
         )
 
     def status(self, now_ms: int) -> Status:
-        """A snapshot of this node's state, for people."""
+        """Return a report of this node's state, for monitoring."""
         self._advance(now_ms)
         return status_of(self._node)
 
     def cluster_time_ms(self, now_ms: int) -> int:
-        """This node's estimate of cluster time; never falls."""
+        """Return this node's estimate of cluster time, which never decreases."""
         self._advance(now_ms)
         return self._node.clock.read(self._node.now_ms)
 
     # ------------------------------------------------------------------ inputs
 
     def receive(self, message: Message, now_ms: int) -> None:
-        """Take a message from a peer: in any order, late or twice."""
+        """Handle a message from a peer. Messages may come out of order, late or twice."""
         handle = _HANDLERS.get(type(message))
         if handle is None:
             raise TypeError(f"{message!r} is no message: bytes are for codec.decode_message.")
@@ -212,32 +217,34 @@ class RaftCore:
             handle(self._node, message)
 
     def peer_gone(self, peer: NodeId, now_ms: int) -> None:
-        """The process of `peer` has ended, as far as the driver can tell.
+        """Report that the process of `peer` seems to have ended.
 
-        If it led, the election begins now and not after a timeout.  A false alarm is harmless.
+        If `peer` was the leader, this node campaigns without waiting for its election timeout. A
+        false alarm is harmless.
         """
         self._advance(now_ms)
         election.on_gone(self._node, peer)
 
     def hurry(self, member: NodeId, now_ms: int) -> None:
-        """Clients of `member` wait for entries to be applied there: it has forwarded a proposal.
+        """Exempt `member` from `Config.gather_ms` for one election timeout, if this node leads.
 
-        For an election timeout a leader sends it everything at once, despite `Config.gather_ms`.
+        Call this when `member` forwards a proposal, since its clients then wait for it to apply the
+        entry.
         """
         self._advance(now_ms)
         gathering.hurry(self._node, member)
 
     def next_timer(self) -> int | None:
-        """When to call `handle_timer`, unless another input comes first."""
+        """Return when `handle_timer` is next due, or None. Any input may change that time."""
         node = self._node
-        leading = node.leading
-        if leading is None:
+        leader_state = node.leader_state
+        if leader_state is None:
             due = node.election_due_ms, node.resend_due_ms, reads.next_timer(node)
         else:
             due = (
-                leading.heartbeat_due_ms if leading.progress else None,
-                leading.transfer.deadline_ms if leading.transfer else None,
-                leading.gathered_due_ms,
+                leader_state.heartbeat_due_ms if leader_state.progress else None,
+                leader_state.transfer.deadline_ms if leader_state.transfer else None,
+                leader_state.gathered_due_ms,
             )
         first_ms = None
         for at_ms in due:
@@ -246,24 +253,25 @@ class RaftCore:
         return first_ms
 
     def handle_timer(self, now_ms: int) -> None:
-        """Do what is due.  Harmless at any time."""
+        """Run the timers that are due. It is harmless to call this at any time."""
         self._advance(now_ms)
-        leading = self._node.leading
-        if leading is None:
+        leader_state = self._node.leader_state
+        if leader_state is None:
             reads.on_timer(self._node)
             election.on_timer(self._node)
         else:
-            leading.gathered_due_ms = None  # `take_effects` sends what is due, and sets it anew.
-            transfer.on_timer(self._node, leading)
-            priority.on_timer(self._node, leading)
-            authority.on_timer(self._node, leading)
+            # `take_effects` sends the delayed messages and sets this timer again.
+            leader_state.gathered_due_ms = None
+            transfer.on_timer(self._node, leader_state)
+            priority.on_timer(self._node, leader_state)
+            heartbeats.on_timer(self._node, leader_state)
 
     def propose(self, data: bytes, now_ms: int) -> tuple[int, int]:
-        """Append a command to the log; (index, term) of the entry.
+        """Append a command to the log, and return the entry's index and term.
 
-        It is committed when an `Apply` brings an entry of that index and term, and lost when one
-        brings the same index with another term.  Raises `NotLeader` and `ProposalRefused`; then
-        nothing was appended.
+        The command is committed when an `Apply` has an entry with that index and term. It is lost
+        when an `Apply` has that index with another term. If this raises `NotLeader` or
+        `ProposalRefused`, nothing was appended.
         """
         if not isinstance(data, bytes):
             raise TypeError(f"A command is bytes, not {type(data).__name__}.")
@@ -271,19 +279,19 @@ class RaftCore:
         return leader.propose(self._node, data)
 
     def read_index(self, now_ms: int) -> int:
-        """Begin a linearizable read, on any member; returns its number (thesis §6.4).
+        """Begin a linearizable read on any member, and return the read's id (thesis §6.4).
 
-        Its outcome is an effect, `ReadReady` or `ReadRefused`, which may take as long as an
-        election; reads begun before effects are taken share one round of messages.
+        The outcome is a `ReadReady` or `ReadRefused` effect, which may take as long as an election.
+        All reads begun between two calls of `take_effects` share one round of messages.
         """
         self._advance(now_ms)
         return reads.ask(self._node)
 
     def transfer_leadership(self, to: NodeId | None, now_ms: int) -> None:
-        """Hand over leadership, to the best caught-up voter if `to` is None.
+        """Transfer leadership to `to`, or to the voter with the longest log if `to` is None.
 
-        Until another node leads, or an election timeout has passed, the leader refuses proposals.
-        Raises `NotLeader` and `TransferRefused`; then nothing has changed.
+        The leader refuses proposals until another node leads or an election timeout has passed. If
+        this raises `NotLeader` or `TransferRefused`, nothing has changed.
         """
         self._advance(now_ms)
         transfer.start(self._node, to)
@@ -296,25 +304,26 @@ class RaftCore:
         based_on: int | None = None,
         joint: JointMode = JointMode.AUTO,
     ) -> tuple[int, int]:
-        """Append the membership that results from these changes; returns (index, term).
+        """Append the membership that results from `changes`, and return the entry's index and term.
 
-        It is in force at once, and final when an `Apply` brings that entry.  `based_on`: refuse
-        unless the membership in force has this `membership_index`.  Raises `NotLeader` and
-        `ChangeRefused`; then nothing was appended.
+        The membership is in force at once, and final when an `Apply` has its entry. If `based_on`
+        is given, the change is refused unless that is the current `membership_index`. If this
+        raises `NotLeader` or `ChangeRefused`, nothing was appended.
         """
         self._advance(now_ms)
         return reconfiguration.change(self._node, changes, joint, based_on)
 
     def leave_joint(self, now_ms: int) -> tuple[int, int]:
-        """Leave a joint configuration that was entered with `JointMode.EXPLICIT`; (index, term).
+        """Leave a joint configuration that was entered with `JointMode.EXPLICIT`.
 
-        Raises `NotLeader` and `ChangeRefused`.
+        Return the index and term of the new membership's entry, or raise `NotLeader` or
+        `ChangeRefused`.
         """
         self._advance(now_ms)
         return reconfiguration.leave_joint(self._node)
 
     def persisted(self, ticket: int, now_ms: int) -> None:
-        """The `Persist` of this ticket and all earlier ones are durable."""
+        """Report that the write with this ticket, and all earlier writes, are durable."""
         self._advance(now_ms)
         self._node.log.persisted(ticket)
         leader.commit(self._node)
@@ -322,44 +331,46 @@ class RaftCore:
         snapshot_installing.finish(self._node)
 
     def applied(self, index: int) -> None:
-        """The state machine has applied all entries up to `index`."""
-        self._node.applying.applied(index)
+        """Report that the state machine has applied all entries up to `index`."""
+        self._node.apply_state.applied(index)
         snapshot_installing.finish(self._node)
 
     # ------------------------------------------------------------------ snapshots
 
     def snapshot_meta(self, index: int, size: int = 0) -> SnapshotMeta | None:
-        """The metadata of a snapshot of the state machine at `index` (paper §7).
+        """Return the metadata for a snapshot of the state machine at `index` (paper §7).
 
-        `index` must have been given out to be applied.  None if the log has forgotten it because a
-        newer snapshot was installed: then this snapshot is useless.
+        `index` must have been in an `Apply`. Return None if a newer snapshot already covers
+        `index`, which makes this snapshot useless.
         """
         return compaction.meta_of(self._node, index, size)
 
     def snapshot_taken(
         self, meta: SnapshotMeta, now_ms: int, *, through: int | None = None
     ) -> None:
-        """A snapshot of this node's own state is durable, whether asked for or not.
+        """Report that a snapshot of this node's state is durable, whether or not the core asked for
+        it.
 
-        The log drops no entries behind `through`, if that is given: a member may need them.
+        If `through` is given, the log keeps all entries after that index, for a member that may
+        need them.
         """
         self._advance(now_ms)
         compaction.taken(self._node, meta, through)
 
     def snapshot_failed(self, now_ms: int) -> None:
-        """A requested snapshot could not be taken."""
+        """Report that the driver could not take the snapshot that a `TakeSnapshot` asked for."""
         self._advance(now_ms)
         compaction.failed(self._node)
 
     def snapshot_sent(self, to: NodeId, message: Snapshot, now_ms: int, *, ok: bool) -> None:
-        """The snapshot of a `SendSnapshot` has arrived completely, or the driver has given up."""
+        """Report that the transfer for a `SendSnapshot` is complete (`ok`) or was abandoned."""
         self._advance(now_ms)
         snapshot_sending.sent(self._node, to, message, ok=ok)
 
     def snapshot_arrived(self, message: Snapshot, now_ms: int) -> bool:
-        """The message of a `SendSnapshot` and its snapshot have arrived completely and are durable.
+        """Report that a snapshot from a leader has arrived completely and is durable.
 
-        Returns whether an `InstallSnapshot` follows.  If not, the driver may delete the snapshot.
+        Return whether an `InstallSnapshot` will follow. If not, the driver may delete the snapshot.
         """
         self._advance(now_ms)
         if election.term_too_far_ahead(self._node, message.term):
@@ -369,12 +380,12 @@ class RaftCore:
     # ------------------------------------------------------------------ effects
 
     def take_effects(self) -> list[Effect]:
-        """All effects of the inputs so far, in order."""
+        """Return the effects of all inputs since the last call, in the order of their execution."""
         node = self._node
-        leading, has_reads = node.leading, node.reads.active or node.reads.refused
+        leader_state, has_reads = node.leader_state, node.reads.active or node.reads.refused
         if has_reads:
-            authority.serve_reads(node)
-        if leading is not None:
+            heartbeats.serve_reads(node)
+        if leader_state is not None:
             reconfiguration.follow_up(node)
             leader.replicate(node)
         if node.config.snapshot_log_bytes:
@@ -382,13 +393,13 @@ class RaftCore:
         effects: list[Effect] = [*node.compaction.take()] if node.compaction.effects else []
         effects += node.take_writes()
         effects += node.outbox.take(node.log.writes)
-        if node.leading is not None and node.leading.snapshots:
-            effects += node.leading.take_snapshots()
-        if node.applying.offered_index < node.log.commit_index:
-            effects += node.applying.take(node.log, node.config.apply_bytes_max)
+        if node.leader_state is not None and node.leader_state.snapshots:
+            effects += node.leader_state.take_snapshots()
+        if node.apply_state.offered_index < node.log.commit_index:
+            effects += node.apply_state.take(node.log, node.config.apply_bytes_max)
         if has_reads:
-            effects += node.reads.take(node.applying.applied_index)
-        node.log.trim(node.applying.offered_index)
+            effects += node.reads.take(node.apply_state.applied_index)
+        node.log.trim(node.apply_state.offered_index)
         now = (node.role, node.current_term, node.leader)
         if now != self._reported:
             self._reported = now
@@ -398,12 +409,12 @@ class RaftCore:
     def _advance(self, now_ms: int) -> None:
         if type(now_ms) is not int:
             _check_time(now_ms)
-        # Time must not run backwards: stamps of entries depend on it.
+        # Time must not run backwards, because entries are stamped with it.
         if now_ms > self._node.now_ms:
             self._node.now_ms = now_ms
 
 
 def _check_time(now_ms: int) -> None:
-    # A fraction would go into entries, and fail only where they are written.
+    # A float would be stamped on entries, and would fail only later, when they are written.
     if not isinstance(now_ms, int):
         raise TypeError(f"A time is an integer of milliseconds, not {now_ms!r}.")

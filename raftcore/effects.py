@@ -1,50 +1,55 @@
-"""What the core asks of its driver.  This page has all of the driver's duties.
+"""The effects that the core returns, and the complete list of the driver's duties.
 
-At a start:
+The driver is the program that runs a `RaftCore` and does its I/O. At startup it must:
 
-1. Open the log, and find the snapshot to start from: `storage.starting_point`, which must know if
-   this is a witness.  `align` makes the log begin after it if the log does not continue it.
-2. Load the snapshot into the state machine if that is older.  A witness has neither.
-3. Make the core.  `hard_state` is the log's.  `applied_index` is the index that the state machine
-   has applied; for a witness that of the result of (1), or 0.
-4. If `Config.snapshots` is on, call `core.snapshot_taken` with the result of (1).
+1. Open the log, and find the snapshot to start from with `storage.starting_point`, which needs to
+   know whether this node is a witness. Then call `align`, which resets the log to that snapshot if
+   the log does not continue from it.
+2. Load the snapshot into the state machine if the state machine is older. A witness has neither.
+3. Create the core with the log's `hard_state`. Pass the last index that the state machine has
+   applied as `applied_index`. A witness passes the index of the snapshot from step 1, or 0.
+4. If `Config.snapshots` is on, call `core.snapshot_taken` with the snapshot from step 1.
 
-Then, after each input or several, call `core.take_effects` until it returns none, and carry out the
-effects in order:
+After each input or batch of inputs, call `core.take_effects` until it returns an empty list, and
+carry out the effects in order:
 
-5. `Persist`, `Compact` and `InstallSnapshot` are writes to the log, in that order.  Several
-   `Persist` may share a sync, and `Compact` may run beside them (`storage.LogStore`).
-6. Once a `Persist` or an `InstallSnapshot` is durable, call `core.persisted(ticket)`.  Tickets rise
-   by one, and one ticket confirms all earlier ones.  A failed write is final: stop.  Never retry a
-   failed sync, and never call `persisted` before it has returned.
-7. An effect with `after=ticket` waits until that ticket is durable; 0 means at once.  So a vote
-   never leaves before it is on disk, while a leader's entries leave in parallel with its own write
-   (thesis §10.2.1).  Messages may be lost, duplicated and reordered; in order is fastest.
-8. Pass what came by a `Send` to `core.receive`, and what came by a `SendSnapshot` to
-   `core.snapshot_arrived`, whatever the message.
-9. Apply the entries of an `Apply`, except those that are no `EntryKind.COMMAND`, and call
-   `core.applied(index)`.  Each entry comes once per start.  Applying must not fail: a bad command
+5. `Persist`, `Compact` and `InstallSnapshot` write to the log, in the order in which they come.
+   Several `Persist` effects may share a sync, and a `Compact` may run concurrently with them (see
+   `storage.LogStore`).
+6. Once a `Persist` or an `InstallSnapshot` is durable, call `core.persisted(ticket)`. Tickets are
+   consecutive numbers, and confirming one confirms all earlier ones. Stop the node if a write
+   fails. Never retry a failed sync, and never call `persisted` before the sync has returned.
+7. Hold an effect with `after=ticket` until that ticket is durable; 0 means no wait. So a vote is
+   never sent before it is on disk, while a leader sends entries in parallel with its own write
+   (thesis §10.2.1). Messages may be lost, duplicated and reordered, but delivery in order is
+   fastest.
+8. Pass a message that a peer sent for a `Send` to `core.receive`. Pass one that it sent for a
+   `SendSnapshot` to `core.snapshot_arrived`. The effect decides this, not the message's type.
+9. Apply the `EntryKind.COMMAND` entries of an `Apply`, skip the others, and call
+   `core.applied(index)`. A core returns each entry only once. Applying must not fail: a bad command
    is bad on every node, so return an error as its result.
-10. Each `core.read_index` gets one `ReadReady` or `ReadRefused`.  After `ReadReady`, read the state
+10. Each `core.read_index` gets one `ReadReady` or `ReadRefused`. After `ReadReady`, read the state
     machine at that moment or later.
-11. Answer the client of a proposal.  An `Apply` with its index and term: the result.  With another
-    term: it is lost.  An `InstallSnapshot` that skips its index, from `skipped_from` on: unknown.
+11. Answer the client of a proposal. If an `Apply` has the proposal's index and term, return the
+    result. If it has that index with another term, the proposal is lost. If an `InstallSnapshot`
+    skips the index (see `skipped_from`), the outcome is unknown.
 
-Only if `Config.snapshots` is on, on every member and for ever, the core asks for snapshots.  The
-driver stores them, makes them durable before it reports them, and always keeps the newest:
+The core asks for snapshots only if `Config.snapshots` is on, which must then be so on every member,
+permanently. The driver stores the snapshots, makes each durable before reporting it, and always
+keeps the newest:
 
-12. On `TakeSnapshot`, take a snapshot of the state machine, at its index or later, and call
-    `core.snapshot_taken`, or `core.snapshot_failed`.
-13. On `SendSnapshot`, transfer its message and the snapshot that it names to that node.  Call
-    `core.snapshot_sent` when all of it has arrived, or when you give up.  You may give up when
+12. On `TakeSnapshot`, take a snapshot of the state machine at the effect's index or later, and call
+    `core.snapshot_taken` or `core.snapshot_failed`.
+13. On `SendSnapshot`, transfer the message and the snapshot that it names to the follower. Call
+    `core.snapshot_sent` when everything has arrived, or when you give up. You may give up when
     `RoleChanged` says that this node no longer leads.
 14. When a message and its snapshot have arrived completely and the snapshot is durable, call
-    `core.snapshot_arrived`.  If the core does not want it, you may delete it.
-15. On `InstallSnapshot`, replace first the log, then the state machine, then call `core.applied`.
-    A witness has no state machine.  Carry out a later `Apply` afterwards.
+    `core.snapshot_arrived`. If that returns False, you may delete the snapshot.
+15. On `InstallSnapshot`, replace first the log and then the state machine (a witness has none), and
+    call `core.applied`. Carry out any later `Apply` only after that.
 
-Errors: `Refused`, `TypeError` and `ValueError` from an input are the caller's, and nothing has
-happened.  After any other error, such as `InvariantViolation`, do not use the core any more.
+If an input raises `Refused`, `TypeError` or `ValueError`, the request was at fault and the core is
+unchanged. After any other error, such as `InvariantViolation`, do not use the core again.
 """
 
 from __future__ import annotations
@@ -58,9 +63,10 @@ from raftcore.types import Entry, HardState, NodeId, Role, SnapshotMeta
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Make hard state and entries durable.
+    """Asks the driver to make the hard state and entries durable.
 
-    Entries that start at or below the store's last index replace everything from there on.
+    If the first entry's index is already in the log, the entries replace the log from that index
+    on.
     """
 
     hard_state: HardState | None
@@ -70,7 +76,7 @@ class Persist:
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Bring a message to a member; it may be lost."""
+    """Asks the driver to send a message to a member. Delivery need not be reliable."""
 
     to: NodeId
     message: Message
@@ -79,16 +85,20 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Committed entries, in order and without gaps, of every kind."""
+    """Asks the driver to apply committed entries, which come in order, without gaps, and can be of
+    any kind.
+    """
 
     entries: tuple[Entry, ...]
     after: int
-    """0: only what is durable here is handed out."""
+    """The ticket to wait for. It is always 0, since the core returns only entries that are already
+    durable on this node.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RoleChanged:
-    """Role, term or known leader changed."""
+    """Tells the driver that the node's role, its term or the known leader has changed."""
 
     role: Role
     term: int
@@ -97,9 +107,10 @@ class RoleChanged:
 
 @dataclass(frozen=True, slots=True)
 class ReadReady:
-    """The state machine, now or later, shows everything acknowledged before the read.
+    """Tells the driver that it may serve a linearizable read from the state machine (thesis §6.4).
 
-    The driver has reported it as applied up to `index` at least (thesis §6.4).
+    The state machine has applied at least `index`, so it reflects every write that was acknowledged
+    before the read began.
     """
 
     read_id: int
@@ -111,11 +122,13 @@ ReadRefusal = Literal["no leader", "leader lost", "no answer", "busy", "witness"
 
 @dataclass(frozen=True, slots=True)
 class ReadRefused:
-    """The read has no answer.  Asking again is always safe.
+    """Tells the driver that a read cannot be served. It is always safe to retry the read.
 
-    "no leader": this node knows none.  "leader lost": the node that was asked no longer leads, or
-    this node follows another.  "no answer": the leader was silent for an election timeout.  "busy":
-    too many reads wait.  "witness": this node has no data.
+    * "no leader": this node knows of no leader.
+    * "leader lost": the node that was asked no longer leads, or this node now follows another.
+    * "no answer": the leader was silent for an election timeout.
+    * "busy": too many reads are waiting.
+    * "witness": this node is a witness, and has no data to read.
     """
 
     read_id: int
@@ -124,9 +137,9 @@ class ReadRefused:
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot:
-    """The log has grown enough: take a snapshot of the state machine, at this index or later.
+    """Asks the driver to take a snapshot of the state machine at `index` or later.
 
-    The core asks for one at a time.  `core.snapshot_meta` gives its metadata.
+    The core asks for one snapshot at a time. `core.snapshot_meta` returns the metadata to store.
     """
 
     index: int
@@ -134,19 +147,22 @@ class TakeSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Compact:
-    """A snapshot covers the log up to `meta.index`: `log.compact(meta, through)`."""
+    """Asks the driver to call `log.compact(meta, through)`, because a snapshot now covers the log
+    up to `meta.index`.
+    """
 
     meta: SnapshotMeta
     through: int
-    """The log may drop entries up to here; there may be none.  It keeps later ones for
-    followers."""
+    """The last index that the log may drop; the log may hold no entry that old. Later entries stay
+    for followers that lag.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class SendSnapshot:
-    """This follower needs entries that are gone, so it gets the state instead (paper §7).
+    """Asks the driver to send a snapshot to a follower that needs compacted entries (paper §7).
 
-    The driver opens the snapshot `message.meta` at once and keeps it until it is sent.
+    The driver opens the snapshot `message.meta` at once, and keeps it until it is sent.
     """
 
     to: NodeId
@@ -156,19 +172,21 @@ class SendSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot:
-    """A snapshot that has arrived replaces log and state machine.
+    """Asks the driver to replace the log and the state machine with a received snapshot.
 
-    First the log, `log.reset(meta)`; once that is durable, `core.persisted(ticket)`.  Then the
-    state machine; once it has loaded the snapshot, `core.applied(meta.index)`.  A driver that
-    starts with a state machine older than its log's snapshot loads that first.
+    The driver first calls `log.reset(meta)` and, once that is durable, `core.persisted(ticket)`.
+    Then it loads the snapshot into the state machine and calls `core.applied(meta.index)`. If it
+    finds at startup that the state machine is older than the log's snapshot, it loads that snapshot
+    first.
     """
 
     meta: SnapshotMeta
     ticket: int
     skipped_from: int
-    """Entries from here to `meta.index` never come in an `Apply`.  They were committed, but only
-    the new state machine knows their results.  Clients that wait for one must look there, or learn
-    that the outcome is unknown."""
+    """The first index that the snapshot skips: no `Apply` will have the entries from here to
+    `meta.index`. They are committed, but only the new state machine knows their results. For a
+    client that waits for one of them, look the result up there or report an unknown outcome.
+    """
 
 
 Effect = (

@@ -1,10 +1,10 @@
-"""All errors of the core, by cause.
+"""The core's exceptions, grouped by cause.
 
-* The caller: `Refused`, with `NotLeader`, `ProposalRefused`, `TransferRefused` and `ChangeRefused`;
-  `TypeError` and `ValueError` for a wrong argument.  Nothing has happened, and the text says what
-  to do.
-* The sender of a message: `Malformed`.
-* Unknown: `InvariantViolation`.  A promise of the protocol is broken, and the node has to stop.
+* If the caller's request is at fault, the core raises a subclass of `Refused`, or `TypeError` or
+  `ValueError` for a wrong argument. Nothing has changed, and the message says what to do.
+* If a peer sent invalid bytes, the codec raises `Malformed`.
+* If a safety property of the protocol is broken, whatever the cause, the core raises
+  `InvariantViolation`, and the node must stop.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ class RaftError(Exception):
 
 
 class Refused(RaftError):
-    """The request is refused.  Nothing has happened, and the caller may repeat it."""
+    """The request is refused. Nothing has happened, and the caller may repeat it."""
 
 
 class NotLeader(Refused):
-    """Only the leader can do this; nothing was appended."""
+    """The request needs the leader, and this node is not the leader. Nothing was appended."""
 
     def __init__(self, leader: NodeId | None) -> None:
         self.leader = leader
@@ -33,7 +33,7 @@ class NotLeader(Refused):
 
 
 class ProposalRefused(Refused):
-    """The leader does not take this proposal now."""
+    """The leader cannot accept a proposal now, because it is busy or transferring leadership."""
 
     def __init__(self, reason: Literal["busy", "transferring"]) -> None:
         self.reason = reason
@@ -45,7 +45,7 @@ class ProposalRefused(Refused):
 
 
 class TransferRefused(Refused):
-    """Leadership cannot be handed over in the way asked for."""
+    """Leadership cannot be transferred as requested."""
 
     def __init__(
         self,
@@ -92,8 +92,10 @@ class ChangeRefused(Refused):
 
 
 class Malformed(RaftError):
-    """Bytes that are no message, entry or state of this format."""
+    """The bytes are not a valid encoding of a message, an entry, a membership or a snapshot's
+    metadata.
+    """
 
 
 class InvariantViolation(RaftError):
-    """A safety property does not hold.  Stop the node: continuing could lose data."""
+    """A safety property does not hold. Stop the node: continuing could lose data."""

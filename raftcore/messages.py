@@ -1,7 +1,8 @@
-"""The protocol's messages: one frozen dataclass per remote call and one per answer.
+"""The protocol's messages, with one frozen dataclass for each request and each response.
 
-`term` is always the sender's current term, except in `PreVote`, where it is the term the sender
-would campaign in (thesis §9.6).  A message is one-way: an answer is a message of its own.
+`term` is the sender's current term, except in `PreVote` and in a `PreVoteResponse` that grants it.
+There it is the term in which the candidate would campaign (thesis §9.6). Messages are one-way: a
+response is a message of its own.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from raftcore.types import Entry, NodeId, SnapshotMeta
 
 @dataclass(frozen=True, slots=True)
 class PreVote:
-    """Would you vote for me in `term`?  Changes nothing on either side (thesis §9.6)."""
+    """Asks whether the receiver would vote for the sender in `term`, without changing the state of
+    either node (thesis §9.6).
+    """
 
     term: int
     candidate: NodeId
@@ -24,21 +27,23 @@ class PreVote:
 @dataclass(frozen=True, slots=True)
 class PreVoteResponse:
     term: int
-    """The term asked for where granted, else the voter's own current term."""
+    """The term of the `PreVote` if it is granted, and otherwise the voter's current term."""
     voter: NodeId
     granted: bool
 
 
 @dataclass(frozen=True, slots=True)
 class RequestVote:
-    """Paper §5.2, §5.4.1."""
+    """A candidate's request for the receiver's vote (paper §5.2, §5.4.1)."""
 
     term: int
     candidate: NodeId
     last_log_index: int
     last_log_term: int
     transfer: bool = False
-    """Set when the leader itself asked for this election (thesis §3.10): stickiness is waived."""
+    """Whether the leader itself asked for this election (thesis §3.10). If so, voters may vote even
+    though they have recently heard from that leader.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +55,7 @@ class RequestVoteResponse:
 
 @dataclass(frozen=True, slots=True)
 class AppendEntries:
-    """Paper §5.3."""
+    """A leader's request that a follower append entries to its log (paper §5.3)."""
 
     term: int
     leader: NodeId
@@ -59,8 +64,9 @@ class AppendEntries:
     entries: tuple[Entry, ...]
     leader_commit: int
     session: int
-    """The stream of AppendEntries that this belongs to.  The follower repeats it, so that the
-    leader recognises late answers to an earlier stream."""
+    """A number that the leader changes whenever it restarts replication to this follower. The
+    follower echoes it, so that the leader recognises late responses to earlier messages.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +76,9 @@ class AppendEntriesResponse:
     session: int
     success: bool
     match_index: int
-    """On success: the last index known to equal the leader's, durable on the follower."""
+    """On success, the last index up to which the follower's log is durable and known to equal the
+    leader's.
+    """
     rejected_index: int = 0
     """On failure: the `prev_log_index` that did not match."""
     hint_index: int = 0
@@ -78,22 +86,30 @@ class AppendEntriesResponse:
     hint_term: int = 0
     """On failure: the follower's term at `hint_index`."""
     witness: bool = False
-    """The follower stores no data, so the leader must not count its copy as one with data."""
+    """Whether the follower is a witness, whose acknowledgement must not count as a copy of the
+    data.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """An empty AppendEntries that travels separately: it keeps leadership and never waits behind
-    data."""
+    """The paper's empty AppendEntries, by which a leader maintains its leadership.
+
+    A heartbeat is a message type of its own, so that it never has to queue behind entries.
+    """
 
     term: int
     leader: NodeId
     leader_commit: int
-    """Never beyond what this follower is known to hold."""
+    """The leader's commit index, capped at the last entry that this follower is known to hold."""
     sequence: int
-    """The leader's own counter; read rounds and quorum checks are keyed by it."""
+    """The heartbeat's number in this term. The follower echoes it, which lets the leader confirm
+    reads and check its quorum.
+    """
     time_ms: int = 0
-    """The leader's estimate of cluster time, for a node that was down while nothing was written."""
+    """The leader's estimate of cluster time. A node that was down while nothing was written has no
+    other way to catch up with that time.
+    """
     ahead: int = 0
     """How many other voters have a higher priority than this follower."""
 
@@ -104,27 +120,30 @@ class HeartbeatResponse:
     follower: NodeId
     sequence: int
     priority: int = 1
-    """`Config.priority` of the follower."""
+    """The follower's `Config.priority`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """InstallSnapshot (paper §7, Figure 13) without the state, which the driver sends.
+    """The paper's InstallSnapshot request (§7, Figure 13), without the snapshot's content.
 
-    A witness needs no state: it gets this as an ordinary message.  For other nodes the driver sends
-    it with the state, and passes it to `RaftCore.snapshot_arrived` when both are complete.
+    A witness needs no content, and gets this as an ordinary message. For any other node, the driver
+    transfers the message together with the content, and the receiving driver calls
+    `RaftCore.snapshot_arrived` when both are complete.
     """
 
     term: int
     leader: NodeId
     session: int
-    """As in `AppendEntries`: the answer is one to an append up to `meta.index`."""
+    """The session number, as in `AppendEntries`. The follower responds as if it had been sent the
+    entries up to `meta.index`.
+    """
     meta: SnapshotMeta
 
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """The receiver is no longer a member, and never will be: this is committed (thesis §4.2.3)."""
+    """Tells the receiver that its removal from the cluster is committed (thesis §4.2.3)."""
 
     term: int
     member: NodeId
@@ -133,7 +152,7 @@ class Removed:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow:
-    """Leadership transfer: campaign at once (thesis §3.10)."""
+    """Tells the target of a leadership transfer to campaign at once (thesis §3.10)."""
 
     term: int
     leader: NodeId
@@ -141,14 +160,16 @@ class TimeoutNow:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """Which index must a state machine reach to show everything acknowledged by now (thesis
-    §6.4)?"""
+    """Asks the leader which index a state machine must reach before it can serve a linearizable
+    read (thesis §6.4).
+    """
 
     term: int
     follower: NodeId
     request: int
-    """Matches the answer to this follower's question, nothing else.  The leader decides which round
-    of heartbeats answers it."""
+    """A number that the follower uses only to match the response to this request. The leader
+    chooses the round of heartbeats that confirms the read.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,9 +178,11 @@ class ReadIndexResponse:
     leader: NodeId
     request: int
     granted: bool
-    """False if the receiver does not lead."""
+    """False if the node that was asked cannot confirm the read, usually because it is not the
+    leader.
+    """
     index: int
-    """The commit index at some time after the question, while this node led."""
+    """The leader's commit index at some moment after the request arrived."""
 
 
 Message = (

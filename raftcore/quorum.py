@@ -1,8 +1,8 @@
-"""What a majority is.
+"""Majority arithmetic for elections and commitment.
 
-While a joint configuration is in force, agreement needs separate majorities of both halves (paper
-§6).  Learners never count.  Functions compute everything from their arguments: a stored quorum
-could be outdated.
+While a joint configuration is in force, agreement needs separate majorities of the old and the new
+voters (paper §6), which this module calls the two halves. Learners never count. The functions
+compute everything from their arguments, because a stored quorum could be outdated.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftcore.types import Membership, NodeId
 
 
 class VoteResult(Enum):
-    """How an election stands."""
+    """The outcome of an election, given the votes so far."""
 
     PENDING = 1
     WON = 2
@@ -22,34 +22,42 @@ class VoteResult(Enum):
 
 
 def is_voter(membership: Membership, node_id: NodeId) -> bool:
-    """Whether this node's vote counts, in either half."""
+    """Return whether the node is a voter, which includes the outgoing voters of a joint
+    configuration.
+    """
     return node_id in membership.voters or node_id in membership.voters_outgoing
 
 
 def voters(membership: Membership) -> frozenset[NodeId]:
-    """All nodes whose votes count."""
+    """Return all voters, including the outgoing voters of a joint configuration."""
     return membership.voters | membership.voters_outgoing
 
 
 def halves(membership: Membership) -> list[frozenset[NodeId]]:
-    """The voters of each majority that is needed: two in a joint configuration."""
+    """Return each set of voters that must supply a majority: two sets in a joint configuration, and
+    otherwise one.
+    """
     return [half for half in (membership.voters, membership.voters_outgoing) if half]
 
 
 def majority(size: int) -> int:
-    """How many of so many are more than half."""
+    """Return the smallest number that is more than half of `size`."""
     return size // 2 + 1
 
 
 def reached(membership: Membership, value_of: Callable[[NodeId], int]) -> int:
-    """The greatest value that a quorum has reached: of match indexes, the index they all hold."""
+    """Return the greatest value that a quorum of voters has reached or exceeded.
+
+    For example, if `value_of` returns match indexes, the result is the last index that a quorum
+    holds.
+    """
     if not membership.voters_outgoing:
         return _majority_value(map(value_of, membership.voters))
     return min(_majority_value(map(value_of, half)) for half in halves(membership))
 
 
 def vote_result(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """How the election stands with these votes, one per voter."""
+    """Return whether these votes win the election, lose it or leave it undecided."""
     results = [_half_result(half, votes) for half in halves(membership)]
     if VoteResult.LOST in results:
         return VoteResult.LOST
@@ -59,7 +67,7 @@ def vote_result(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteRes
 
 
 def _majority_value(values: Iterable[int]) -> int:
-    # In falling order, a majority has reached what stands in the middle or just behind it.
+    # In descending order, the value at position n // 2 and those before it form a majority.
     ordered = sorted(values, reverse=True)
     return ordered[len(ordered) // 2]
 

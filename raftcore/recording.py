@@ -1,8 +1,8 @@
-"""Records what a core does, as events, for `RaftCore(trace=...)`.
+"""Records what a core does as a sequence of events, for `RaftCore(trace=...)`.
 
-The events are everything that comes from outside (inputs, log reads, random bits) and everything
-that leaves the core, with the state after each input.  `raftcore.trace` computes the second from
-the first again.  A core without a trace has no hooks, so it costs nothing.
+The events cover everything that enters the core (inputs, log reads, random bits), everything that
+leaves it, and its state after each input. `raftcore.trace` replays what entered and checks that the
+rest comes out the same. A core without a trace has no hooks, so recording costs it nothing.
 """
 
 from __future__ import annotations
@@ -19,20 +19,21 @@ if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader
 
 NOT_RECORDED = frozenset({"next_timer"})
-"""Public methods that change nothing and add no information.  All others are inputs, and none calls
-another, or a replay would do it twice."""
+"""The public methods of `RaftCore` that are not recorded, because they change nothing. All others
+are recorded as inputs. No input may call another, or a replay would run the inner one twice.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """A core was made, with these arguments of its constructor."""
+    """A core was created with these constructor arguments."""
 
     arguments: tuple[tuple[str, Any], ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Called:
-    """An input of this name begins."""
+    """The driver called the core's method `name`."""
 
     name: str
     arguments: tuple[Any, ...]
@@ -41,14 +42,16 @@ class Called:
 
 @dataclass(frozen=True, slots=True)
 class Returned:
-    """It ends, with this; effects are what `take_effects` returns."""
+    """The method of the preceding `Called` returned this value. For `take_effects`, the value is
+    the list of effects.
+    """
 
     value: Any
 
 
 @dataclass(frozen=True, slots=True)
 class Raised:
-    """It ends with this error."""
+    """The method of the preceding `Called` raised this error."""
 
     error: str
     text: str
@@ -56,7 +59,7 @@ class Raised:
 
 @dataclass(frozen=True, slots=True)
 class LogRead:
-    """A method of the log was called."""
+    """The core called a method of the log, which returned `value`."""
 
     name: str
     arguments: tuple[Any, ...]
@@ -65,7 +68,7 @@ class LogRead:
 
 @dataclass(frozen=True, slots=True)
 class LogReadFailed:
-    """A method of the log was called, and raised."""
+    """The core called a method of the log, which raised an error."""
 
     name: str
     arguments: tuple[Any, ...]
@@ -75,17 +78,19 @@ class LogReadFailed:
 
 @dataclass(frozen=True, slots=True)
 class LogChanged:
-    """An attribute of the log has another value than at the last look."""
+    """The core read an attribute of the log for the first time, or found that its value had
+    changed.
+    """
 
     name: str
     look: int
-    """The look, counted from 1, that first saw this value."""
+    """The number of the read of this attribute that first saw the value, counted from 1."""
     value: Any
 
 
 @dataclass(frozen=True, slots=True)
 class Drawn:
-    """Random bits, or with 0 bits a fraction of 1."""
+    """The core drew a random integer of `bits` bits or, if `bits` is 0, a float below 1."""
 
     bits: int
     value: float
@@ -93,7 +98,7 @@ class Drawn:
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The paper's state of a server (Figure 2) after an input that changed something of it."""
+    """The node's state (paper, Figure 2), recorded after each input that changed it."""
 
     role: Role
     current_term: int
@@ -107,11 +112,11 @@ class State:
     membership_index: int
     first_index: int
     snapshot_index: int
-    """What the newest snapshot covers; 0 without one."""
+    """The last index that the newest snapshot covers, or 0 if there is no snapshot."""
     votes: tuple[tuple[NodeId, bool], ...]
-    """At a candidate: by voter."""
+    """On a candidate, each voter that has responded and whether it granted its vote."""
     followers: tuple[tuple[NodeId, str, int, int], ...]
-    """At a leader: state, next and match index of each."""
+    """On a leader, each follower's id, progress state, next index and match index."""
 
 
 Event = Started | Called | Returned | Raised | LogRead | LogReadFailed | LogChanged | Drawn | State
@@ -121,13 +126,13 @@ Trace = Callable[[Event], None]
 def begin(
     trace: Trace, log: LogReader, rng: random.Random, **arguments: Any
 ) -> tuple[LogReader, random.Random]:
-    """The core's log and random numbers, watched."""
+    """Record a core's creation, and return wrappers of `log` and `rng` that record each use."""
     trace(Started(tuple(arguments.items())))
     return cast("LogReader", _Log(log, trace)), _Random(rng, trace)
 
 
 def attach(core: RaftCore, trace: Trace) -> None:
-    """Have every input of this core recorded from now on."""
+    """Wrap the core's public methods, so that each call is recorded from now on."""
     recorder = _Recorder(core, trace)
     for name, method in vars(type(core)).items():
         if callable(method) and not name.startswith("_") and name not in NOT_RECORDED:
@@ -166,8 +171,8 @@ class _Recorder:
 
 def _state_of(core: RaftCore) -> State:
     node = core._node
-    log, leading = node.log, node.leading
-    progress = leading.progress if leading is not None else {}
+    log, leader_state = node.log, node.leader_state
+    progress = leader_state.progress if leader_state is not None else {}
     return State(
         role=node.role,
         current_term=node.current_term,
@@ -190,7 +195,7 @@ def _state_of(core: RaftCore) -> State:
 
 
 class _Log:
-    """A `LogReader`, whatever belongs to one."""
+    """A proxy for a `LogReader` that records each method call and each change of an attribute."""
 
     def __init__(self, log: LogReader, trace: Trace) -> None:
         self._log = log
@@ -221,7 +226,9 @@ class _Log:
 
 
 class _Random(random.Random):
-    """Draws bits from another; what is made of bits is the same then as without the trace."""
+    """A random generator that records what it draws from another, so that tracing does not change
+    the numbers.
+    """
 
     def __init__(self, rng: random.Random, trace: Trace) -> None:
         self._rng = rng

@@ -1,8 +1,8 @@
-"""Aligning a log with a snapshot before a core is made (paper §7).
+"""Aligns a log with the newest snapshot at startup, before a core is created (paper §7).
 
-A process can crash after a snapshot is durable and before the log knows it.  The snapshot holds
-committed entries only, so it is always right.  The log keeps its later entries if they continue the
-snapshot.
+A process can crash after a snapshot is durable and before the log records it. The snapshot holds
+only committed entries, so it wins if the two disagree. The log keeps its later entries if they
+continue from the snapshot.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 
 
 def align(log: LogStore, newest: SnapshotMeta | None) -> None:
-    """Let the log begin behind the newest snapshot that is kept, if it does not go on from it.
+    """Reset the log to the snapshot `newest`, unless the log already continues from that snapshot.
 
-    Called by a driver at its start, before it makes a `RaftCore`.  A state machine that is older
-    than `log.snapshot` is then to be replaced by that snapshot.
+    A driver calls this at startup, before it creates a `RaftCore`. If the state machine is then
+    older than `log.snapshot`, the driver must load that snapshot into it.
     """
     if newest is None or (log.snapshot is not None and newest.index <= log.snapshot.index):
         return
     if newest.index <= log.last_index and log.term(newest.index) == newest.term:
-        # It is all there; the core is told with `snapshot_taken` and lets go of what it can.
+        # The log holds the snapshot's last entry. The core compacts the log on `snapshot_taken`.
         return
     if log.hard_state.current_term < newest.term:
-        # No node can have voted in a term that this node never saw.
+        # This node never saw the snapshot's term, so it cannot have voted in that term.
         log.append(HardState(newest.term), ())
         log.sync()
     log.reset(newest)

@@ -1,52 +1,61 @@
-"""The state of a node, for people; the protocol does not use it."""
+"""Reports of a node's state, for monitoring. The protocol does not use them."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
 from raftcore import quorum
-from raftcore.protocol import authority
-from raftcore.state import Leading, Node
+from raftcore.protocol import heartbeats
+from raftcore.state import LeaderState, Node
 from raftcore.state.progress import ProgressState
 from raftcore.types import Membership, NodeId, Role
 
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """What this node knows of a member.  Only a leader knows much of the others."""
+    """One member's state as this node knows it. Only a leader knows the progress of the others."""
 
     id: NodeId
     voter: bool
     match_index: int
-    """Known to be durable there; 0 where this node cannot know."""
+    """The last index known to be durable on the member, or 0 if this node cannot know it."""
     last_contact_ms: int | None
-    """Milliseconds since it was last heard; None if not in this term.  0 for this node itself."""
+    """The time since this node last heard from the member, or None if it has not in this term. It
+    is 0 for this node itself.
+    """
     witness: bool = False
-    """It keeps no data."""
+    """Whether the member is a witness, which stores no command data."""
     joining: bool = False
-    """A voter of the new majority only, while a joint configuration is in force (paper §6)."""
+    """Whether the member is among the new voters of a joint configuration but not the old (paper
+    §6).
+    """
     leaving: bool = False
-    """A voter of the old majority only: once that configuration is left it is none any more."""
+    """Whether the member is among the old voters of a joint configuration but not the new."""
     state: str | None = None
-    """How a leader sends to it: "probe" (where do the logs agree?), "replicate" (ahead of its
-    answers), "snapshot"; None for itself and where this node does not lead."""
+    """How the leader replicates to the member: "probe" (searching for where the logs agree),
+    "replicate" (pipelining entries) or "snapshot". It is None for this node itself, and for all
+    members if this node is not the leader.
+    """
     next_index: int = 0
-    """The next entry to be sent."""
+    """The index of the next entry that the leader will send to the member."""
     inflight: int = 0
-    """Messages with entries that it has not answered."""
+    """The number of messages with entries that the member has not yet acknowledged."""
     inflight_bytes: int = 0
     paused: bool = False
-    """Nothing is sent until it answers: a probe is under way, or the window is full."""
+    """Whether the leader sends no entries until the member responds, because a probe or snapshot is
+    under way or too many messages are in flight.
+    """
     snapshot_index: int = 0
-    """The last index of the snapshot that is on its way to it; 0 if none is."""
+    """The last index of the snapshot that is being sent to the member, or 0 if none is."""
     confirmed_ms: int | None = None
-    """Milliseconds since it was known to follow, counted from the sending of a heartbeat that it
-    has answered; None if it has answered none in this term."""
+    """The time since the leader sent the newest heartbeat that the member has answered, or None if
+    the member has answered none in this term.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """One node's view."""
+    """A report of one node's state and of what that node knows about the other members."""
 
     node_id: NodeId
     role: Role
@@ -60,45 +69,54 @@ class Status:
     voted_for: NodeId | None = None
     last_term: int = 0
     first_index: int = 1
-    """The oldest entry that is held."""
+    """The index of the oldest entry that this node can send to a follower."""
     stable_index: int = 0
-    """Durable on this node's own disk up to here."""
+    """The last index that is durable on this node's disk."""
     uncommitted_bytes: int = 0
-    """Entries waiting to be committed; at `Config.uncommitted_bytes_max` proposals are refused."""
+    """The size of the uncommitted entries. At `Config.uncommitted_bytes_max` the leader refuses
+    proposals.
+    """
     memory_bytes: int = 0
-    """Entries in memory, beside those on disk."""
+    """The size of the entries that the core holds in memory."""
     membership: Membership = field(default_factory=lambda: Membership(frozenset()))
     membership_index: int = 0
-    """The entry that brought it; 0 for the one that the log began with."""
+    """The index of the entry that holds `membership`, or 0 for the bootstrap membership."""
     membership_pending: bool = False
-    """A change is not committed yet, or its joint configuration not left."""
+    """Whether a membership change is unfinished: uncommitted, or still in its joint configuration.
+    """
     joint: bool = False
-    """Two majorities are needed: of the voters not `joining`, and of those not `leaving`."""
+    """Whether a joint configuration is in force. It needs one majority of the voters that are not
+    `joining`, and one of the voters that are not `leaving`.
+    """
     removed: tuple[NodeId, ...] = ()
-    """Former members.  Their ids can never join again."""
+    """Former members. Their ids can never join again."""
     transfer_to: NodeId | None = None
     disk_waits_ms: int | None = None
-    """Age of the oldest unfinished write; None: there is none."""
+    """The age of the oldest unfinished write, or None if all writes are finished."""
     quorum_silent_ms: int | None = None
-    """On a leader: time since a quorum was known to follow.  At an election timeout it steps
-    down."""
+    """On a leader, the time since a quorum last confirmed its leadership. The leader steps down
+    when this reaches an election timeout.
+    """
     lease_ms: int | None = None
-    """On a leader: how long reads still need no messages; None without a lease."""
+    """On a leader, the remaining time of its read lease, or None if it has no lease."""
     reads_pending: int = 0
-    """This node's own reads that wait for their index."""
+    """The number of reads begun on this node that are neither ready nor refused yet."""
     snapshot_index: int = 0
-    """What the newest snapshot covers; 0 without one."""
+    """The last index that the newest snapshot covers, or 0 if there is no snapshot."""
     snapshot_behind_bytes: int = 0
-    """About what was applied since; at `Config.snapshot_log_bytes` another one is asked for."""
+    """The approximate size of the entries applied since the newest snapshot. At
+    `Config.snapshot_log_bytes` the core asks for another snapshot.
+    """
     snapshot_asked: bool = False
-    """The driver has been asked for a snapshot and has not answered yet."""
+    """Whether the core has asked the driver for a snapshot and still awaits the result."""
     installing_index: int = 0
-    """A snapshot up to here is taking the place of log and state machine; 0: none."""
+    """The last index of the snapshot that this node is installing, or 0 if it is installing none.
+    """
 
 
 def status_of(node: Node) -> Status:
-    """The status at the node's present time."""
-    membership, log, leading = node.membership, node.log, node.leading
+    """Return the node's status as of `node.now_ms`."""
+    membership, log, leader_state = node.membership, node.log, node.leader_state
     waiting_since_ms = log.writes.waiting_since_ms
     return Status(
         node_id=node.node_id,
@@ -106,10 +124,10 @@ def status_of(node: Node) -> Status:
         term=node.current_term,
         leader=node.leader,
         commit_index=log.commit_index,
-        applied_index=node.applying.applied_index,
+        applied_index=node.apply_state.applied_index,
         last_index=log.last_index,
         members=tuple(_member(node, member) for member in sorted(membership.members)),
-        transferring=leading is not None and leading.transfer is not None,
+        transferring=leader_state is not None and leader_state.transfer is not None,
         voted_for=node.voted_for,
         last_term=log.last_term,
         first_index=log.first_index,
@@ -121,24 +139,26 @@ def status_of(node: Node) -> Status:
         membership_pending=membership.joint or log.membership_index > log.commit_index,
         joint=membership.joint,
         removed=tuple(sorted(membership.removed)),
-        transfer_to=leading.transfer.to if leading is not None and leading.transfer else None,
+        transfer_to=leader_state.transfer.to
+        if leader_state is not None and leader_state.transfer
+        else None,
         disk_waits_ms=None if waiting_since_ms is None else node.now_ms - waiting_since_ms,
-        quorum_silent_ms=None if leading is None else _silent_ms(node, leading),
-        lease_ms=None if leading is None else _lease_ms(node, leading),
+        quorum_silent_ms=None if leader_state is None else _silent_ms(node, leader_state),
+        lease_ms=None if leader_state is None else _lease_ms(node, leader_state),
         reads_pending=node.reads.pending,
         snapshot_index=log.snapshot_index,
-        snapshot_behind_bytes=node.applying.bytes_since_snapshot,
+        snapshot_behind_bytes=node.apply_state.bytes_since_snapshot,
         snapshot_asked=node.compaction.asked,
         installing_index=node.installing.meta.index if node.installing is not None else 0,
     )
 
 
-def _silent_ms(node: Node, leading: Leading) -> int:
-    return node.now_ms - authority.quorum_contact_ms(node, leading)
+def _silent_ms(node: Node, leader_state: LeaderState) -> int:
+    return node.now_ms - heartbeats.quorum_contact_ms(node, leader_state)
 
 
-def _lease_ms(node: Node, leading: Leading) -> int | None:
-    until_ms = authority.lease_until_ms(node, leading)
+def _lease_ms(node: Node, leader_state: LeaderState) -> int | None:
+    until_ms = heartbeats.lease_until_ms(node, leader_state)
     return None if until_ms is None or until_ms <= node.now_ms else until_ms - node.now_ms
 
 
@@ -156,7 +176,7 @@ def _member(node: Node, member: NodeId) -> MemberStatus:
     )
     if member == node.node_id:
         return replace(known, match_index=node.log.stable_index, last_contact_ms=0)
-    progress = node.leading.progress.get(member) if node.leading is not None else None
+    progress = node.leader_state.progress.get(member) if node.leader_state is not None else None
     if progress is None:
         heard_ms = node.heard_leader_ms if member == node.leader else None
         return replace(known, last_contact_ms=_since(heard_ms, now_ms))

@@ -1,16 +1,17 @@
-"""A core's trace as JSON lines: write, read, replay.
+"""Writes a core's trace as JSON lines, reads it back, and replays it.
 
     core = RaftCore(..., trace=TraceWriter(file.write, node_id))
     replay(path.read_text().splitlines())
 
-A line is one event of `raftcore.recording`, with `node`, the writer's name, and `is`, the kind of
-event.  `replay` makes a core from the first line, repeats the recorded inputs with the recorded log
-reads and random numbers, and raises `Divergence` at the first line where the core does something
-else.  A trace contains the data of all entries, and covers one run of a process.
+Each line is one event of `raftcore.recording`. Its key `node` holds the node's id, and its key `is`
+the type of event. `replay` creates a core from the first line, repeats the recorded inputs with the
+recorded log reads and random numbers, and raises `Divergence` at the first line where the core
+behaves differently. A trace contains the data of all entries, and covers one run of a process.
 
 The lines suffice to check a cluster against Ongaro's TLA+ specification (appendix B of the thesis),
-for which the project has no program.  Take the traces of all nodes, each in its order, and each
-receipt after its sending.  The variables:
+although the project has no program for that. Merge the traces of all nodes so that each keeps its
+order and every message is received after it is sent. The specification's variables map to events as
+follows:
 
     currentTerm, state, votedFor,    `State`; a pre-candidate is a Follower
     commitIndex
@@ -20,7 +21,7 @@ receipt after its sending.  The variables:
     nextIndex, matchIndex            `State.followers`; the leader's own is `State.stable_index`
     messages                         `Send`, and `Called` of `receive`
 
-The first line of each action:
+Each of the specification's actions begins at this event:
 
     Restart                          `Started`
     Timeout                          an input that makes the node a candidate of a higher term
@@ -31,7 +32,7 @@ The first line of each action:
     UpdateTerm, Handle...            `Called` of `receive`, UpdateTerm first if the term is higher
 
 The specification has no pre-votes and no reads, and writes to disk at once, while a `Send` here can
-wait for a write (`after`).  One input can be several actions.
+wait for a write (`after`). One input can correspond to several actions.
 """
 
 from __future__ import annotations
@@ -61,26 +62,28 @@ from raftcore.recording import (
 if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader
 
+__all__ = ["Divergence", "TraceError", "TraceWriter", "read", "replay"]
+
 _MODULES = (types, messages, effects, config, changes, recording, status)
 
 
 class TraceError(RaftError):
-    """Lines that are no trace."""
+    """The lines are not a valid trace."""
 
 
 class Divergence(RaftError):
-    """A replay did something else than the recorded core."""
+    """The replayed core behaved differently from the recorded one."""
 
     def __init__(self, line: int, recorded: str, replayed: str) -> None:
         self.line = line
-        """Number of the line, from 1."""
+        """The number of the first line that differs, counted from 1."""
         self.recorded = recorded
         self.replayed = replayed
         super().__init__(f"Line {line} says\n    {recorded}\nand the replay did\n    {replayed}")
 
 
 class TraceWriter:
-    """Writes a line per event; give it to `RaftCore` as `trace`."""
+    """Writes one JSON line per event. Pass an instance to `RaftCore` as `trace`."""
 
     def __init__(self, write: Callable[[str], object], node_id: str) -> None:
         self._write = write
@@ -92,7 +95,7 @@ class TraceWriter:
 
 
 def read(lines: Iterable[str]) -> Iterator[Event]:
-    """The events that a `TraceWriter` wrote, without an incomplete last line."""
+    """Yield the events that a `TraceWriter` wrote, ignoring an incomplete last line."""
     unfinished: TraceError | None = None
     for number, line in enumerate(lines, 1):
         if unfinished is not None:
@@ -112,9 +115,9 @@ def read(lines: Iterable[str]) -> Iterator[Event]:
 
 
 def replay(lines: Iterable[str]) -> RaftCore:
-    """Run a recorded core again; the core as it is at the end.
+    """Replay a trace on a new core, and return that core in its final state.
 
-    Raises `Divergence` at the first event that comes out differently, and `TraceError`.
+    Raise `Divergence` at the first event that differs, and `TraceError` if the trace is invalid.
     """
     events = list(read(lines))
     if not events or not isinstance(events[0], Started):
@@ -122,7 +125,7 @@ def replay(lines: Iterable[str]) -> RaftCore:
     if not any(isinstance(event, State) for event in events):
         raise TraceError("The trace ends before the core was made")
     comparison = _Comparison(events)
-    past = _Past(events)
+    past = _RecordedLog(events)
     arguments = dict(events[0].arguments)
     core = RaftCore(
         arguments.pop("config"),
@@ -153,7 +156,8 @@ class _Comparison:
 
     def __call__(self, event: Event) -> None:
         if self._first is not None:
-            # A consequence of it, such as the error that passes through the core.
+            # Later events, such as the error passing through the core, only follow from the first
+            # divergence.
             raise self._first
         number = self._next
         if number == len(self._events):
@@ -171,8 +175,10 @@ class _Comparison:
             raise Divergence(self._next + 1, _text(self._events[self._next]), "nothing")
 
 
-class _Past:
-    """The log and the random numbers as recorded."""
+class _RecordedLog:
+    """A `LogReader` that returns the recorded results. Its `rng` returns the recorded random
+    numbers.
+    """
 
     def __init__(self, events: list[Event]) -> None:
         reads = [event for event in events if isinstance(event, LogRead | LogReadFailed)]
@@ -183,7 +189,7 @@ class _Past:
             if isinstance(event, LogChanged):
                 self._changes[event.name].append(event)
         self._looks: dict[str, tuple[int, Any]] = {}
-        self.rng = _PastRandom(event for event in events if isinstance(event, Drawn))
+        self.rng = _RecordedRandom(event for event in events if isinstance(event, Drawn))
 
     def __getattr__(self, name: str) -> Any:
         if name in self._methods:
@@ -196,7 +202,7 @@ class _Past:
         return value
 
     def _read(self, *_arguments: Any) -> Any:
-        # The comparison will tell whether it is the right call.
+        # `_Comparison` checks that the method and its arguments are the recorded ones.
         if not self._reads:
             raise ReplayedError("a read that was never made")
         event = self._reads.popleft()
@@ -206,10 +212,12 @@ class _Past:
 
 
 class ReplayedError(Exception):
-    """Stands for an error of the log, with that error's type name."""
+    """The base of the errors that a replay raises in place of the log's recorded errors, under the
+    same type names.
+    """
 
 
-class _PastRandom(random.Random):
+class _RecordedRandom(random.Random):
     def __init__(self, draws: Iterable[Drawn]) -> None:
         self._draws = deque(draws)
         super().__init__(0)
@@ -237,7 +245,9 @@ _TYPES: dict[str, type] = dict(_named(Enum))
 
 
 def encode(value: Any) -> Any:
-    """A value as JSON; for types that JSON lacks, an object that names the type."""
+    """Convert a value to JSON data. A type that JSON lacks becomes an object whose `is` names the
+    type.
+    """
     if isinstance(value, Enum):
         return {"is": type(value).__name__, "name": value.name}
     if is_dataclass(value):
@@ -253,7 +263,7 @@ def encode(value: Any) -> Any:
 
 
 def decode(value: Any) -> Any:
-    """The value that `encode` got; lists become tuples."""
+    """Reverse `encode`, except that lists come back as tuples."""
     if isinstance(value, list):
         return tuple(map(decode, value))
     if not isinstance(value, dict):

@@ -1,7 +1,7 @@
-"""The nouns of the protocol: entries, hard state, membership.
+"""The protocol's basic types: entries, hard state, memberships and snapshot metadata.
 
-Everything here is immutable and knows nothing of disks, sockets or clocks.  Names are those of the
-Raft paper (Ongaro and Ousterhout, 2014).
+All of them are immutable and independent of disks, sockets and clocks. They have the names that the
+Raft paper uses (Ongaro and Ousterhout, 2014).
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ NodeId = str
 
 NODE_ID_CHARACTERS_MAX = 255
 _SURROGATES = re.compile("[\ud800-\udfff]")
-"""Half characters, which have no bytes in UTF-8."""
+"""Matches surrogate code points, which UTF-8 cannot encode."""
 
 
 def is_node_id(value: object) -> bool:
-    """Whether a member may be called this: a text of 1 to 255 characters."""
+    """Return whether `value` is a valid node id: 1 to 255 characters that UTF-8 can encode."""
     if not isinstance(value, str) or not 0 < len(value) <= NODE_ID_CHARACTERS_MAX:
         return False
     return _SURROGATES.search(value) is None
 
 
 class Role(IntEnum):
-    """What a node is at the moment (paper, Figure 4)."""
+    """A node's current role in the protocol (paper, Figure 4)."""
 
     FOLLOWER = 1
     PRE_CANDIDATE = 2
@@ -37,29 +37,33 @@ class Role(IntEnum):
 
 
 class EntryKind(IntEnum):
-    """What an entry's data means; the numbers are part of the log format."""
+    """The meaning of an entry's data. The numbers are part of the log format."""
 
     COMMAND = 1
     """Opaque bytes for the state machine."""
     NOOP = 2
-    """Appended by a new leader, so that entries of earlier terms can commit (paper §5.4.2, §8)."""
+    """An empty entry, which a new leader appends so that entries of earlier terms can commit (paper
+    §5.4.2, §8).
+    """
     MEMBERSHIP = 3
-    """An encoded `Membership`; takes effect when appended (paper §6)."""
+    """An encoded `Membership`, which takes effect as soon as it is appended (paper §6)."""
     WITNESSED = 4
-    """A command as a witness keeps it: its index, its term, and none of its data."""
+    """A command with its data removed, which is the form in which a witness stores commands."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One log entry; (index, term) identifies it for ever (Log Matching, paper §5.3)."""
+    """One log entry, which its index and term identify uniquely (Log Matching, paper §5.3)."""
 
     index: int
-    """Position in the log; the first entry has index 1."""
+    """The entry's position in the log. The first entry has index 1."""
     term: int
-    """Term of the leader that appended it."""
+    """The term of the leader that appended the entry."""
     kind: EntryKind
     time_ms: int
-    """Cluster time stamped by the leader: never decreases along the log, never a wall clock."""
+    """The cluster time at which the leader appended the entry. Cluster time is a counter that never
+    decreases along the log; it is not wall-clock time.
+    """
     data: bytes
 
 
@@ -69,7 +73,9 @@ _COLUMNS = attrgetter("term", "kind", "time_ms", "data")
 def columns(
     entries: Sequence[Entry],
 ) -> tuple[Sequence[int], bytes, Sequence[int], Sequence[bytes]]:
-    """Terms, kinds, times and data, as messages and the log hold them."""
+    """Split entries into columns of terms, kinds, times and data, as messages and the log store
+    them.
+    """
     if not entries:
         return (), b"", (), ()
     terms, kinds, times_ms, data = zip(*map(_COLUMNS, entries), strict=True)
@@ -77,7 +83,7 @@ def columns(
 
 
 def data_bytes(entries: Iterable[Entry]) -> int:
-    """How many bytes of data the entries have."""
+    """Return the total size of the entries' data."""
     size = 0
     for entry in entries:
         size += len(entry.data)
@@ -86,37 +92,42 @@ def data_bytes(entries: Iterable[Entry]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What must be on disk before any message that depends on it leaves (paper, Figure 2)."""
+    """The state that must be on disk before a node sends a message that depends on it (paper,
+    Figure 2).
+    """
 
     current_term: int = 0
     voted_for: NodeId | None = None
     commit_index: int = field(default=0, compare=False)
-    """Committed at least up to here; written with every change of the membership.  So a state
-    machine that is behind its log catches up to that change without a leader: the new members may
-    be needed to elect one."""
+    """A lower bound of the commit index, which is written with every membership change. After a
+    restart, the state machine can apply the log up to here without a leader. That matters because
+    the node may need the new members in order to elect one.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The members.
+    """The members of the cluster, which the paper calls the configuration (§6).
 
-    Invariants: no node is both voter and learner.  The last four fields name members only, except
-    `removed`, which names former members only.
+    No node is both a voter and a learner. `learners_next` and `witnesses` name only current
+    members, and `removed` names only former members.
     """
 
     voters: frozenset[NodeId]
     learners: frozenset[NodeId] = frozenset()
-    """They get all entries and do not count (thesis §4.2.1)."""
+    """The members that receive all entries but count towards no majority (thesis §4.2.1)."""
     voters_outgoing: frozenset[NodeId] = frozenset()
-    """The old majority while a joint configuration is in force (paper §6); else empty."""
+    """The old voters while a joint configuration is in force (paper §6); empty otherwise."""
     learners_next: frozenset[NodeId] = frozenset()
-    """Of the old majority, those that stay as learners once the joint configuration is left."""
+    """The outgoing voters that become learners when the joint configuration ends."""
     witnesses: frozenset[NodeId] = frozenset()
-    """Of all these, the nodes that store no data.  A node never changes this."""
+    """The members that store no command data. A member never starts or stops being a witness."""
     auto_leave: bool = False
-    """The leader leaves the joint configuration by itself as soon as it is committed."""
+    """Whether the leader ends the joint configuration by itself as soon as it is committed."""
     removed: frozenset[NodeId] = frozenset()
-    """Former members.  They can never join again: an id stands for one log and one vote."""
+    """The ids of former members. These can never join again, since an id stands for one log and one
+    vote.
+    """
 
     def __post_init__(self) -> None:
         for ids in (
@@ -135,29 +146,34 @@ class Membership:
 
     @property
     def joint(self) -> bool:
-        """Whether two majorities are needed."""
+        """Whether this is a joint configuration, which needs majorities of old and new voters."""
         return bool(self.voters_outgoing)
 
     @property
     def members(self) -> frozenset[NodeId]:
-        """All members."""
+        """All voters, outgoing voters and learners."""
         return self.voters | self.learners | self.voters_outgoing
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """What a snapshot stands for: everything up to `index`, all of it committed (paper §7)."""
+    """The metadata of a snapshot, which replaces the committed log up to `index` (paper §7)."""
 
     index: int
-    """The last entry that it replaces ("last included index")."""
+    """The index of the last entry that the snapshot replaces ("last included index")."""
     term: int
-    """That entry's term ("last included term"): what follows is checked against it."""
+    """The term of the entry at `index` ("last included term"), which the consistency check for the
+    next entry needs.
+    """
     time_ms: int
-    """That entry's cluster time, which goes on from there."""
+    """The cluster time of the entry at `index`. Cluster time continues from this value."""
     membership: Membership
-    """The latest one up to `index` ("the latest configuration in the log as of last included
-    index").  A log that begins after it has no earlier one."""
+    """The membership in force at `index` ("the latest configuration in the log as of last included
+    index"). A log that begins after the snapshot starts with this membership.
+    """
     membership_index: int = 0
-    """The entry that brought it; 0 for the one that the log began with."""
+    """The index of the entry that held `membership`, or 0 for the bootstrap membership."""
     size: int = 0
-    """Bytes of the state, as it is kept and sent; 0 for a witness's, which has none."""
+    """The snapshot's size in bytes, as stored and sent. A witness has no state, so its snapshots
+    have size 0.
+    """

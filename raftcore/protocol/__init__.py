@@ -1,10 +1,10 @@
-"""The protocol's rules: functions over a `Node`, each module with its part of the paper.
+"""The protocol's rules, as functions on a `Node`. Each module covers one part of the paper.
 
-    Leadership          election, priority, transfer, authority (check quorum, leases)
-    Log                 leader (append, replicate, commit), gathering, follower (receive)
-    Membership          reconfiguration, witness
-    Snapshots           compaction (take), snapshot_sending, snapshot_installing
-    Reads               reads
+    Leadership     election, priority, transfer, heartbeats (with check quorum and leases)
+    Replication    leader (append, replicate, commit), follower, gathering
+    Membership     reconfiguration, witness
+    Snapshots      compaction (taking snapshots), snapshot_sending, snapshot_installing
+    Reads          reads
 
-`core` calls them: for messages and timers, and when the driver takes effects.
+`RaftCore` calls these functions for messages and timers, and when the driver takes effects.
 """

@@ -1,13 +1,13 @@
-"""When a node takes a snapshot of its own state, and what its log may drop then (paper §7).
+"""Decides when a node takes a snapshot, and which entries its log may then drop (paper §7).
 
-"Each server takes snapshots independently, covering just the committed entries in its log."  The
-core counts the bytes of applied entries, and asks the driver for one snapshot at a time.  After a
-failure it asks again later.  It also asks if the state machine began with an older snapshot than
-the newest, since that one was damaged.
+"Each server takes snapshots independently, covering just the committed entries in its log." The
+core counts the bytes of applied entries, and asks the driver for one snapshot at a time. After a
+failure it asks again later. It also asks if the newest snapshot is damaged, which it infers when
+the state machine starts from an older one.
 
-The log keeps some entries before the snapshot for followers slightly behind.  While a snapshot is
-on its way to a follower, it keeps all entries after it: otherwise the follower would need another
-snapshot.
+The log keeps some entries before the snapshot for followers that are slightly behind. While a
+snapshot is being sent to a follower, the log keeps all entries after that snapshot, since the
+follower would otherwise need another.
 """
 
 from __future__ import annotations
@@ -20,39 +20,40 @@ from raftcore.state import Node
 from raftcore.types import SnapshotMeta
 
 _RETRY_TIMEOUTS = 10
-"""Election timeouts before the core asks again for a snapshot that failed."""
+"""How many election timeouts the core waits before it asks again for a snapshot that failed."""
 
 
 def start(node: Node) -> None:
-    """Compute how far the newest snapshot is behind, and whether the state machine could load
-    it."""
+    """At startup, measure the log since the newest snapshot, and note whether that snapshot failed
+    to load.
+    """
     if node.config.snapshots:
-        node.applying.measure(node.log)
-        if node.applying.applied_index < node.log.snapshot_index:
+        node.apply_state.measure(node.log)
+        if node.apply_state.applied_index < node.log.snapshot_index:
             node.compaction.unusable_index = node.log.snapshot_index
 
 
 def ask(node: Node) -> None:
     """Ask for a snapshot if the log has grown enough, or if the newest one is damaged."""
-    config, compaction, applying = node.config, node.compaction, node.applying
+    config, compaction, apply_state = node.config, node.compaction, node.apply_state
     if not config.snapshots or not config.snapshot_log_bytes or compaction.asked:
         return
     covered = node.log.snapshot_index
-    # With the same index, the new snapshot would have the damaged one's name.
-    useless = 0 < covered == compaction.unusable_index < applying.applied_index
-    enough = applying.bytes_since_snapshot > config.snapshot_log_bytes or useless
+    # Replace a damaged snapshot only at a later index, or the new one would get the same name.
+    useless = 0 < covered == compaction.unusable_index < apply_state.applied_index
+    enough = apply_state.bytes_since_snapshot > config.snapshot_log_bytes or useless
     if not enough or node.now_ms < compaction.due_ms:
         return
     if config.witness:
         # A witness has no state: the metadata is the whole snapshot.
-        _compact(node, node.log.meta(applying.applied_index))
+        _compact(node, node.log.meta(apply_state.applied_index))
     else:
         compaction.asked = True
-        compaction.effects.append(TakeSnapshot(applying.applied_index))
+        compaction.effects.append(TakeSnapshot(apply_state.applied_index))
 
 
 def taken(node: Node, meta: SnapshotMeta, through: int | None) -> None:
-    """The driver has a snapshot, durable; entries behind `through` are to stay."""
+    """Compact the log for a durable snapshot, keeping any entries after `through`."""
     if not node.config.snapshots:
         raise ValueError(
             "A snapshot was taken, but Config.snapshots is off. Switch it on: once a log was "
@@ -62,15 +63,15 @@ def taken(node: Node, meta: SnapshotMeta, through: int | None) -> None:
     if meta.index <= node.log.snapshot_index:
         # The driver has installed a newer one meanwhile, or reported this one before.
         return
-    if meta.index > node.applying.offered_index:
+    if meta.index > node.apply_state.offered_index:
         raise InvariantViolation(
-            f"A snapshot at {meta.index}, but {node.applying.offered_index} handed out."
+            f"A snapshot at {meta.index}, but {node.apply_state.offered_index} handed out."
         )
     _compact(node, meta, through)
 
 
 def failed(node: Node) -> None:
-    """The driver could not take it; the core will ask again."""
+    """Record that the driver could not take a snapshot, and schedule the next attempt."""
     node.compaction.asked = False
     node.compaction.due_ms = node.now_ms + _RETRY_TIMEOUTS * node.config.election_timeout_ms
 
@@ -79,19 +80,21 @@ def _compact(node: Node, meta: SnapshotMeta, through_max: int | None = None) -> 
     through = max(0, meta.index - node.config.snapshot_trailing_entries)
     if through_max is not None:
         through = min(through, through_max)
-    if node.leading is not None:
-        for progress in node.leading.progress.values():
+    if node.leader_state is not None:
+        for progress in node.leader_state.progress.values():
             if progress.awaits_snapshot and progress.in_contact(node.now_ms, node.config):
                 through = min(through, progress.snapshot_index)
     node.log.compact(meta, through)
-    node.applying.measure(node.log)
+    node.apply_state.measure(node.log)
     node.compaction.effects.append(Compact(meta, through))
 
 
 def meta_of(node: Node, index: int, size: int) -> SnapshotMeta | None:
-    """The metadata of a snapshot of the state at `index`; None if a newer one was installed."""
-    if index > node.applying.offered_index:
-        raise InvariantViolation(f"{index} applied, but {node.applying.offered_index} handed out")
+    """Return the metadata for a snapshot at `index`, or None if a newer snapshot exists."""
+    if index > node.apply_state.offered_index:
+        raise InvariantViolation(
+            f"{index} applied, but {node.apply_state.offered_index} handed out"
+        )
     known = node.log.snapshot
     if known is not None and index == known.index:
         return known

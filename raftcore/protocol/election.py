@@ -1,7 +1,7 @@
 """Leader election (paper §5.2, §5.4.1) with a pre-vote (thesis §9.6).
 
-A pre-vote asks whether the node could win an election, and changes nothing on either side.  So a
-node that was cut off returns without disturbing the others.  Each voter counts once; this node's
+A pre-vote asks whether the node could win an election, and changes nothing on either side. So a
+node that was cut off returns without disturbing the others. Each voter counts once; this node's
 own vote counts when it is on its own disk.
 """
 
@@ -21,14 +21,15 @@ from raftcore.state import Node
 from raftcore.types import NodeId, Role
 
 TERM_STEP_MAX = 1 << 20
-"""The number of terms that one message can advance a node."""
+"""The most that one message can raise a node's term."""
 
 
 def term_too_far_ahead(node: Node, term: int) -> bool:
-    """Whether the message's term is too far ahead: then it only advances this node, and is dropped.
+    """If `term` is more than `TERM_STEP_MAX` ahead, advance by that step and return True.
 
-    Terms never decrease and have a maximum.  So one message with the maximum would prevent all
-    further elections.  A node that is really so far behind needs several messages.
+    The caller then drops the message. Terms never decrease and have a maximum, so one message with
+    the maximum term would otherwise prevent all further elections. A node that really is so far
+    behind catches up over several messages.
     """
     if term <= node.current_term + TERM_STEP_MAX:
         return False
@@ -37,12 +38,14 @@ def term_too_far_ahead(node: Node, term: int) -> bool:
 
 
 def on_timer(node: Node) -> None:
-    """The election timer of all nodes except the leader."""
+    """On a node that does not lead, campaign if the election timeout has passed, or resend
+    unanswered vote requests.
+    """
     now_ms = node.now_ms
     if node.election_due_ms is not None and now_ms >= node.election_due_ms:
         late_ms = now_ms - node.election_due_ms
         if late_ms >= node.config.heartbeat_ms and node.other_voters and not node.postponed:
-            # This node itself was suspended, and heartbeats may be unread.  Draw another timeout,
+            # This node itself was suspended, and heartbeats may be unread. Draw another timeout,
             # but only once, or a node that is always late would never campaign.
             node.reset_election_timer()
             node.postponed = True
@@ -53,30 +56,31 @@ def on_timer(node: Node) -> None:
 
 
 def on_gone(node: Node, peer: NodeId) -> None:
-    """The driver believes that `peer` has ended.  If it leads, campaign soon.
+    """Campaign soon if `peer`, which the driver believes to have ended, is the leader.
 
-    If the driver is wrong, the others still hear the leader and refuse the pre-vote.
+    If the driver is wrong, the other voters still hear from the leader and refuse the pre-vote.
     """
     if peer != node.leader or node.role is not Role.FOLLOWER:
         return
     node.heard_leader_ms = None
     if node.election_due_ms is None:
         return
-    # One after the other, or each would vote for itself.  The first waits a little as well, until
-    # the others have seen the same.
+    # Voters campaign in the order of their ids, to avoid a split vote. Even the first waits
+    # briefly, so that the others have noticed the failure too.
     before = sum(voter < node.node_id for voter in node.other_voters if voter != peer)
     due_ms = node.now_ms + node.config.heartbeat_ms * (1 + 8 * before) // 8
     if node.config.lease_reads:
-        due_ms = max(due_ms, node.promised_until_ms)  # The leader may live, and answer reads.
+        # The leader may still be alive and serve reads from its lease.
+        due_ms = max(due_ms, node.promised_until_ms)
     node.election_due_ms = min(node.election_due_ms, due_ms)
 
 
 def start_alone(node: Node) -> None:
-    """At a start, the only voter campaigns at once.
+    """At startup, schedule an immediate election if this node is the only voter.
 
-    The exception: it may have become the only voter by the last change.  The leader of that time
-    may not know that the change is committed, continue to lead, and answer reads from a lease that
-    depends on this node's promise alone.  So this node keeps its promise and waits.
+    There is one exception: the change that made it the only voter may be uncommitted. The leader of
+    that time may then still lead, and serve reads from a lease that depends on this node's promise
+    alone. So this node waits until its promise has expired.
     """
     if not node.promotable or node.other_voters:
         return
@@ -91,8 +95,8 @@ def pre_campaign(node: Node) -> None:
     node.reset_election_timer()
     if not node.promotable:
         return
-    if priority.stands_back(node):
-        node.stood_back += 1
+    if priority.skips_election(node):
+        node.skipped_elections += 1
         node.become_follower(node.current_term, None)
         node.leader = None
         return
@@ -108,7 +112,7 @@ def campaign(node: Node, *, transfer: bool = False) -> None:
     """Start an election.
 
     "To begin an election, a follower increments its current term and transitions to candidate
-    state.  It then votes for itself and issues RequestVote RPCs" (paper §5.2).
+    state. It then votes for itself and issues RequestVote RPCs" (paper §5.2).
     """
     node.set_hard_state(node.current_term + 1, node.node_id)
     node.role = Role.CANDIDATE
@@ -120,22 +124,24 @@ def campaign(node: Node, *, transfer: bool = False) -> None:
 
 
 def on_state_durable(node: Node) -> None:
-    """Term and vote may be durable now; a candidate's own vote counts from then on."""
+    """Count a candidate's vote for itself, if its term and vote have become durable."""
     if node.role is Role.CANDIDATE and node.state_durable:
         node.votes[node.node_id] = True
         _count_votes(node)
 
 
 def on_pre_vote(node: Node, message: PreVote) -> None:
-    """Say whether this node would vote for the candidate; nothing changes here (thesis §9.6)."""
-    if _told_removed(node, message.candidate):
+    """Tell a candidate whether this node would vote for it, without changing any state (thesis
+    §9.6).
+    """
+    if _notify_if_removed(node, message.candidate):
         return
     granted = (
         message.term > node.current_term
         and not _hears_leader(node, message.candidate)
         and _up_to_date(node, message)
     )
-    # A refusal carries this node's own term: a candidate that is behind learns it.
+    # A refusal carries this node's own term, so that a candidate that is behind learns it.
     term = message.term if granted else node.current_term
     node.outbox.send(message.candidate, PreVoteResponse(term, node.node_id, granted))
 
@@ -152,13 +158,13 @@ def on_pre_vote_response(node: Node, message: PreVoteResponse) -> None:
 
 
 def on_request_vote(node: Node, message: RequestVote) -> None:
-    """Vote, or not (paper §5.2, §5.4.1).
+    """Grant or refuse a candidate's request for this node's vote (paper §5.2, §5.4.1).
 
     "If a server receives a RequestVote request within the minimum election timeout of hearing from
     a current leader, it does not update its term or grant its vote" (thesis §4.2.3), unless that
     leader itself asked for the election (§3.10).
     """
-    if _told_removed(node, message.candidate):
+    if _notify_if_removed(node, message.candidate):
         return
     if message.term > node.current_term:
         if not message.transfer and _hears_leader(node, message.candidate):
@@ -179,15 +185,17 @@ def on_request_vote(node: Node, message: RequestVote) -> None:
 
 
 def on_request_vote_response(node: Node, message: RequestVoteResponse) -> None:
-    """Count a vote of this term."""
+    """Count a voter's response, if this node is still a candidate in that term."""
     if node.answers_present_term(message.term) and node.role is Role.CANDIDATE:
         node.votes[message.voter] = message.granted
         _count_votes(node)
 
 
 def on_timeout_now(node: Node, message: TimeoutNow) -> None:
-    """The leader hands over to this node: campaign without a pre-vote; voters may still hear the
-    leader."""
+    """Campaign at once, because the leader is transferring leadership to this node.
+
+    The pre-vote is skipped, since voters that still hear from the leader would refuse it.
+    """
     if message.term < node.current_term:
         return
     if message.term > node.current_term:
@@ -198,7 +206,7 @@ def on_timeout_now(node: Node, message: TimeoutNow) -> None:
 
 
 def on_removed(node: Node, message: Removed) -> None:
-    """This node is no longer a member, and stops campaigning."""
+    """Stop campaigning, because a member reports that this node was removed from the cluster."""
     if message.term > node.current_term:
         node.become_follower(message.term, None)
     if node.role is Role.LEADER:
@@ -209,8 +217,8 @@ def on_removed(node: Node, message: Removed) -> None:
     reads.give_up(node, "no leader")
 
 
-def _told_removed(node: Node, candidate: NodeId) -> bool:
-    """Tell a candidate that it was removed, if that is committed."""
+def _notify_if_removed(node: Node, candidate: NodeId) -> bool:
+    """If the candidate's removal is committed, send it `Removed` and return True."""
     log = node.log
     if candidate not in log.membership.removed or log.membership_index > log.commit_index:
         return False
@@ -219,7 +227,7 @@ def _told_removed(node: Node, candidate: NodeId) -> bool:
 
 
 def _ask(node: Node) -> None:
-    # Servers retry if there is no answer in time (paper §5.1).  Voters that have answered are not
+    # Servers retry if there is no answer in time (paper §5.1). Voters that have answered are not
     # asked again.
     node.resend_due_ms = node.now_ms + node.config.heartbeat_ms
     last = (node.log.last_index, node.log.last_term)
@@ -247,7 +255,7 @@ def _count_votes(node: Node) -> None:
 
 def _up_to_date(node: Node, candidate: PreVote | RequestVote) -> bool:
     # "If the logs have last entries with different terms, then the log with the later term is more
-    # up-to-date.  If the logs end with the same term, then whichever log is longer" (paper §5.4.1).
+    # up-to-date. If the logs end with the same term, then whichever log is longer" (paper §5.4.1).
     theirs = (candidate.last_log_term, candidate.last_log_index)
     return theirs >= (node.log.last_term, node.log.last_index)
 
@@ -260,8 +268,8 @@ def _free_to_vote(node: Node, message: RequestVote) -> bool:
 
 
 def _promised(node: Node, candidate: NodeId) -> bool:
-    # A promise for a lease outlasts the known leader: the node may have heard of a later term, or
-    # restarted.
+    # The promise behind a lease holds even when this node no longer knows the leader, as after it
+    # has seen a later term or has restarted.
     return (
         node.config.lease_reads
         and node.promised_to != candidate
@@ -270,8 +278,8 @@ def _promised(node: Node, candidate: NodeId) -> bool:
 
 
 def _hears_leader(node: Node, candidate: NodeId) -> bool:
-    # A candidate that this node follows as its leader no longer leads, so its recent messages are
-    # no reason to refuse.
+    # If the candidate is this node's own leader, it has evidently stepped down, so its recent
+    # heartbeats are no reason to refuse.
     if node.role is Role.LEADER or _promised(node, candidate):
         return True
     if node.leader is None or node.leader == candidate or node.heard_leader_ms is None:

@@ -1,4 +1,4 @@
-"""Receiving a leader's messages (paper, Figure 2, "AppendEntries RPC: receiver implementation")."""
+"""How a follower handles entries and heartbeats (paper, Figure 2, "AppendEntries RPC")."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from raftcore.types import NodeId
 
 
 def on_append_entries(node: Node, message: AppendEntries) -> None:
-    """Take entries whose predecessor is in the log, or say where the logs may agree."""
+    """Append the entries if their predecessor matches, or reject them with a hint where the logs
+    may agree.
+    """
     if message.term < node.current_term:
         # "Reply false if term < currentTerm", so that an earlier leader learns the current term.
         refuse(node, message.leader, message.session, message.prev_log_index)
@@ -27,25 +29,29 @@ def on_append_entries(node: Node, message: AppendEntries) -> None:
         hint = log.last_index_at_most(prev, message.prev_log_term)
         refuse(node, message.leader, message.session, prev, hint, log.term(hint))
         return
-    entries = witness.keeps(node, message.entries)
+    entries = witness.entries_to_store(node, message.entries)
     if entries is None:
-        # The leader takes this node for a witness.  No answer means that the node took no entries.
+        # The leader mistakes this node for a witness and has sent no data. Accept nothing, and send
+        # no response.
         return
     if entries:
-        log.graft(entries)
+        log.merge(entries)
         if node.promotable is (node.election_due_ms is None):
-            # These entries have made this node a voter, or are no longer there to say that it is.
+            # The merge changed the membership so that this node gained or lost the right to
+            # campaign. Start or stop its election timer.
             node.reset_election_timer()
         node.clock.observe(entries[-1].time_ms, node.now_ms)
-    # "set commitIndex = min(leaderCommit, index of last new entry)": what lies behind the entries
-    # of this very message has not been compared with this leader's log.
+    # "set commitIndex = min(leaderCommit, index of last new entry)": entries after those in this
+    # message have not been compared with this leader's log.
     covered = prev + len(message.entries)
     log.commit_to(min(message.leader_commit, covered))
     acknowledge(node, message, max(covered, log.commit_index))
 
 
 def on_heartbeat(node: Node, message: Heartbeat) -> None:
-    """The leader is there, and knows this much of this node's log to be committed."""
+    """Follow the heartbeat's sender and adopt its commit index, unless its term is stale. Respond
+    in either case.
+    """
     if message.term >= node.current_term:
         node.priority_delay_ms = priority.waiting_ms(node.config, message.ahead)
         node.follow(message.term, message.leader)
@@ -66,7 +72,7 @@ def refuse(
     hint_index: int = 0,
     hint_term: int = 0,
 ) -> None:
-    """This node's log and the leader's do not agree, or the leader no longer leads."""
+    """Send a rejection, because the logs do not match or the sender's term is stale."""
     node.outbox.send(
         leader,
         AppendEntriesResponse(
@@ -83,12 +89,12 @@ def refuse(
 
 
 def acknowledge(node: Node, message: AppendEntries | Snapshot, match_index: int) -> None:
-    """The logs are equal up to here, once this one is on disk."""
+    """Tell the leader that the logs match up to `match_index`, once this node's log is durable."""
     term, session, acknowledged_index = node.acknowledged
     if (term, session) == (message.term, message.session):
         news = isinstance(message, Snapshot) or message.entries
         if not news and match_index <= acknowledged_index:
-            # Only news of the commit index: nothing that the leader has not been told.
+            # The message carried only a commit index, and the leader already knows this match.
             return
         acknowledged_index = max(acknowledged_index, match_index)
     else:

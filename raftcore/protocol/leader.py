@@ -1,4 +1,4 @@
-"""Leading: appending, replicating, committing (paper §5.3, §5.4.2)."""
+"""How a leader appends, replicates and commits entries (paper §5.3, §5.4.2)."""
 
 from __future__ import annotations
 
@@ -6,21 +6,23 @@ from raftcore import quorum
 from raftcore.codec import encode_membership
 from raftcore.errors import InvariantViolation, NotLeader, ProposalRefused
 from raftcore.messages import AppendEntries, AppendEntriesResponse, HeartbeatResponse
-from raftcore.protocol import authority, gathering, reads, snapshot_sending, transfer, witness
-from raftcore.state import Leading, Node
+from raftcore.protocol import gathering, heartbeats, reads, snapshot_sending, transfer, witness
+from raftcore.state import LeaderState, Node
 from raftcore.state.log import ENTRY_OVERHEAD_BYTES, entry_size
 from raftcore.state.progress import Progress, ProgressState
 from raftcore.types import Entry, EntryKind, NodeId, Role
 
 _DISK_READS_MAX = 2
-"""AppendEntries per follower and call that need a disk read: the driver's loop waits for it."""
+"""The most disk reads for one follower in one call of `replicate`. Each read blocks the driver's
+loop.
+"""
 
 
 def become_leader(node: Node) -> None:
-    """This node has won an election.  Tell the others, and append an entry of the new term.
+    """Take over as leader after winning an election: append a first entry and send heartbeats.
 
-    Entries of earlier terms commit only together with one of this term (paper §5.4.2), hence the
-    no-op (§8).  In an empty log, the entry is the first membership.
+    Entries of earlier terms commit only together with one of this term (paper §5.4.2), so the first
+    entry is a no-op (§8). In an empty log it is the bootstrap membership instead.
     """
     if node.role is not Role.CANDIDATE or node.leader is not None:
         raise InvariantViolation(f"{node.node_id} won an election it is not standing for")
@@ -29,7 +31,7 @@ def become_leader(node: Node) -> None:
     node.votes = {}
     node.election_due_ms = None
     node.resend_due_ms = None
-    leading = node.leading = Leading(
+    leader_state = node.leader_state = LeaderState(
         since_ms=node.now_ms,
         heartbeat_due_ms=node.now_ms,
         grace_until_ms=node.now_ms + node.config.election_timeout_ms,
@@ -38,20 +40,20 @@ def become_leader(node: Node) -> None:
     # "nextIndex: initialized to leader last log index + 1" (Figure 2).
     next_index = node.log.last_index + 1
     for member in sorted(node.membership.members - {node.node_id}):
-        leading.progress[member] = Progress(next_index, leading.next_session())
+        leader_state.progress[member] = Progress(next_index, leader_state.next_session())
     if next_index == 1:
         node.append(EntryKind.MEMBERSHIP, encode_membership(node.membership))
     else:
         node.append(EntryKind.NOOP, b"")
-    authority.beat(node, leading)
+    heartbeats.send_periodic(node, leader_state)
 
 
 def propose(node: Node, data: bytes) -> tuple[int, int]:
-    """Append a command; (index, term) identifies it for ever."""
-    leading = node.leading
-    if leading is None:
+    """Append a command, and return the index and term that identify its entry."""
+    leader_state = node.leader_state
+    if leader_state is None:
         raise NotLeader(node.leader)
-    if leading.transfer is not None:
+    if leader_state.transfer is not None:
         raise ProposalRefused("transferring")
     waiting = node.log.uncommitted_bytes
     # One entry is always allowed, whatever its size.
@@ -61,66 +63,68 @@ def propose(node: Node, data: bytes) -> tuple[int, int]:
 
 
 def replicate(node: Node) -> None:
-    """Send every follower its missing entries, within its limits."""
-    leading = node.leading
-    if leading is None:
+    """Send every follower the entries that it lacks, as far as flow control allows."""
+    leader_state = node.leader_state
+    if leader_state is None:
         return
     last_index, witnesses = node.log.last_index, node.membership.witnesses
-    for_witnesses = witness.limit(node, leading) if witnesses else last_index
+    for_witnesses = witness.index_limit(node, leader_state) if witnesses else last_index
     due = []
-    for member, progress in leading.progress.items():
+    for member, progress in leader_state.progress.items():
         through = for_witnesses if member in witnesses else last_index
         progress.round(through, node.now_ms, node.config)
         if progress.next_index < node.log.first_index:
-            snapshot_sending.send(node, leading, member, progress, through=through)
-        elif gathering.holds_back(node, leading, progress):
+            snapshot_sending.send(node, leader_state, member, progress, through=through)
+        elif gathering.holds_back(node, leader_state, progress):
             due.append(progress.gather_until_ms)
             if not progress.came_late:
                 _send_entries(node, member, progress, through, progress.commit_sent)
         else:
-            _send_news(node, leading, member, progress, through)
-    leading.gathered_due_ms = min(due) if due else None
+            _send_updates(node, leader_state, member, progress, through)
+    leader_state.gathered_due_ms = min(due) if due else None
 
 
 def on_append_entries_response(node: Node, message: AppendEntriesResponse) -> None:
-    """A follower holds entries, or its log does not agree with the position before them."""
-    if not node.answers_present_term(message.term) or node.leading is None:
+    """Advance a follower's progress on an acknowledgement, or probe further back on a rejection."""
+    if not node.answers_present_term(message.term) or node.leader_state is None:
         return
-    leading = node.leading
-    progress = leading.progress.get(message.follower)
+    leader_state = node.leader_state
+    progress = leader_state.progress.get(message.follower)
     if progress is None or message.session < progress.first_session:
-        # From an earlier incarnation, which may have held entries that this one lacks.
+        # The sender is not a member, or is an earlier incarnation of one and may have held entries
+        # that the current one lacks.
         return
     progress.heard_ms = node.now_ms
     if message.success and message.witness is not (message.follower in node.membership.witnesses):
-        # A copy without data must not count as one with data.
+        # The follower and the membership disagree on whether it is a witness. A copy without data
+        # must not count as one with data.
         return
     if not message.success:
-        _on_refusal(node, leading, progress, message)
+        _on_refusal(node, leader_state, progress, message)
     elif message.match_index <= node.log.last_index and progress.acknowledged(
         message.match_index, node.log.first_index
     ):
-        # A follower cannot hold more than it was sent; ignore one that says so.
+        # The condition above ignores a follower that claims more entries than the leader has.
         progress.round(node.log.last_index, node.now_ms, node.config)
         progress.came_late = message.match_index <= node.log.commit_index
         commit(node)
-        transfer.proceed(node, leading, message.follower, progress)
+        transfer.proceed(node, leader_state, message.follower, progress)
 
 
 def on_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
-    """A follower is there, and takes this node for the leader."""
-    if not node.answers_present_term(message.term) or node.leading is None:
+    """Record that a follower accepts this leader, and advance pending reads and transfers."""
+    if not node.answers_present_term(message.term) or node.leader_state is None:
         return
-    leading = node.leading
-    progress = leading.progress.get(message.follower)
+    leader_state = node.leader_state
+    progress = leader_state.progress.get(message.follower)
     if progress is None:
         return
     progress.heard_ms = node.now_ms
     progress.priority = message.priority
-    if authority.contact(leading, progress, message.sequence):
+    if heartbeats.record_response(leader_state, progress, message.sequence):
         progress.heartbeat_answered()
-    reads.confirm(node, leading)
-    transfer.proceed(node, leading, message.follower, progress, again=True)
+    reads.confirm(node, leader_state)
+    transfer.proceed(node, leader_state, message.follower, progress, again=True)
 
 
 def commit(node: Node) -> None:
@@ -130,15 +134,15 @@ def commit(node: Node) -> None:
     log[N].term == currentTerm: set commitIndex = N" (paper, Figure 2; §5.4.2 says why only an entry
     of its own term may be counted).
     """
-    leading = node.leading
-    if leading is None or node.log.commit_index == node.log.last_index:
+    leader_state = node.leader_state
+    if leader_state is None or node.log.commit_index == node.log.last_index:
         return
 
     def match_index(member: NodeId) -> int:
-        # A leader holds only what is durable on its own disk.
+        # The leader's own copy counts only as far as it is durable.
         if member == node.node_id:
             return node.log.stable_index
-        progress = leading.progress.get(member)
+        progress = leader_state.progress.get(member)
         return progress.match_index if progress else 0
 
     index = quorum.reached(node.membership, match_index)
@@ -147,28 +151,28 @@ def commit(node: Node) -> None:
 
 
 def _on_refusal(
-    node: Node, leading: Leading, progress: Progress, message: AppendEntriesResponse
+    node: Node, leader_state: LeaderState, progress: Progress, message: AppendEntriesResponse
 ) -> None:
     if message.session != progress.session or not progress.refused(message.rejected_index):
         return
     agreed = node.log.last_index_at_most(message.hint_index, message.hint_term)
-    # Always before what was refused, so that probing comes to an end.
+    # Always move back before the rejected index, so that probing terminates.
     next_index = min(agreed + 1, message.rejected_index)
-    progress.probe(next_index, leading.next_session())
+    progress.probe(next_index, leader_state.next_session())
 
 
-def _send_news(
-    node: Node, leading: Leading, member: NodeId, progress: Progress, through: int
+def _send_updates(
+    node: Node, leader_state: LeaderState, member: NodeId, progress: Progress, through: int
 ) -> None:
     """Send entries up to `through`, and the commit index."""
     committed = node.log.commit_index
     before = progress.next_index, progress.commit_sent
     _send_entries(node, member, progress, through, committed)
     if progress.check_due:
-        # In a session of its own, so that it is answered whatever was answered before.
-        progress.session = leading.next_session()
+        # Use a new session, since a follower does not repeat an acknowledgement within one.
+        progress.session = leader_state.next_session()
         _send(node, member, progress, (), committed)
-    elif progress.may_be_told(committed):
+    elif progress.needs_commit_index(committed):
         _send(node, member, progress, (), committed)
     if (progress.next_index, progress.commit_sent) != before:
         gathering.begin(node, progress)

@@ -1,13 +1,14 @@
-"""Linearizable reads without entries in the log (thesis §6.4).
+"""Linearizable reads that append nothing to the log (ReadIndex, thesis §6.4).
 
-The leader notes its commit index.  Then a quorum confirms that no other node led meanwhile, by
-answering a heartbeat sent after the question.  Any state machine that has applied up to that index
-may then be read.  The heartbeat's number identifies the round; the leader counts it itself, so a
-repeated question cannot be taken for another.  All questions that arrive during one round share the
-next.
+The leader notes its commit index as the read index. A quorum then confirms that it is still the
+leader, by answering a heartbeat sent after the read began. Any state machine that has applied the
+read index may then serve the read. The heartbeat's number identifies such a round. The leader
+assigns that number itself, so a duplicated request cannot be mistaken for another. All reads that
+arrive during one round share the next.
 
-Followers and learners ask the leader, one question at a time for all waiting reads.  A request's
-number only matches the answer to it.  `authority` sends the heartbeats.
+Followers and learners get the read index from the leader, with one `ReadIndex` request at a time
+for all their waiting reads. The request's number serves only to match the response. The module
+`heartbeats` sends the heartbeats.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from raftcore import quorum
 from raftcore.effects import ReadRefusal
 from raftcore.messages import ReadIndex, ReadIndexResponse
 from raftcore.protocol import gathering
-from raftcore.state import Leading, Node
-from raftcore.state.reads import Asked, Confirmed, Round
+from raftcore.state import LeaderState, Node
+from raftcore.state.reads import ConfirmedReads, ReadIndexRequest, ReadRound
 from raftcore.types import NodeId
 
 
 def ask(node: Node) -> int:
-    """A read begins; its number, for `ReadReady` or `ReadRefused`."""
+    """Begin a read, and return the id that its `ReadReady` or `ReadRefused` will carry."""
     reads = node.reads
     reads.last_id += 1
     reads.pending += 1
@@ -36,14 +37,14 @@ def ask(node: Node) -> int:
 
 
 def on_read_index(node: Node, message: ReadIndex) -> None:
-    """Another member asks."""
+    """Queue a member's request for a read index, or refuse it if this node cannot serve it."""
     if message.term > node.current_term:
         node.become_follower(message.term, None)
-    leading = node.leading
+    leader_state = node.leader_state
     if (
-        leading is None
+        leader_state is None
         or message.term < node.current_term
-        or message.follower not in leading.progress
+        or message.follower not in leader_state.progress
     ):
         _answer(node, message.follower, message.request, None)
         return
@@ -53,7 +54,7 @@ def on_read_index(node: Node, message: ReadIndex) -> None:
 
 
 def on_read_index_response(node: Node, message: ReadIndexResponse) -> None:
-    """The leader answers."""
+    """Give the leader's read index to the reads that asked for it, or else refuse them."""
     if not node.answers_present_term(message.term):
         return
     reads, asked = node.reads, node.reads.asked
@@ -61,14 +62,15 @@ def on_read_index_response(node: Node, message: ReadIndexResponse) -> None:
         return
     reads.asked = None
     if message.granted:
-        reads.confirmed.append(Confirmed(message.index, asked.reads, node.now_ms))
+        reads.confirmed.append(ConfirmedReads(message.index, asked.reads, node.now_ms))
     else:
         reads.refuse(asked.reads, "leader lost")
 
 
 def ask_again(node: Node) -> None:
-    """The leader is there; if it has not answered a question for a while, the question may be
-    lost."""
+    """Resend the outstanding `ReadIndex` request if it is a heartbeat interval old, as it may be
+    lost.
+    """
     asked = node.reads.asked
     if asked is not None and node.now_ms - asked.sent_ms >= node.config.heartbeat_ms:
         asked.sent_ms = node.now_ms
@@ -76,7 +78,7 @@ def ask_again(node: Node) -> None:
 
 
 def next_timer(node: Node) -> int | None:
-    """When `on_timer` has something to do, unless the leader is heard."""
+    """Return when `on_timer` will next refuse a read, or None if no read can time out."""
     asked, given_up_ms = node.reads.asked, _given_up_ms(node)
     if asked is None or given_up_ms is None:
         return given_up_ms if asked is None else asked.deadline_ms
@@ -84,7 +86,7 @@ def next_timer(node: Node) -> int | None:
 
 
 def on_timer(node: Node) -> None:
-    """Give up a question without an answer, and an index that does not become committed."""
+    """Refuse the reads that timed out waiting for a read index, or for that index to commit."""
     asked, given_up_ms = node.reads.asked, _given_up_ms(node)
     if asked is not None and node.now_ms >= asked.deadline_ms:
         node.reads.asked = None
@@ -94,14 +96,16 @@ def on_timer(node: Node) -> None:
 
 
 def give_up(node: Node, reason: ReadRefusal) -> None:
-    """No leader will tell this node that these reads' indexes are committed."""
+    """Refuse the reads whose index is not committed on this node, when no leader is left to report
+    the commit.
+    """
     confirmed, commit_index = node.reads.confirmed, node.log.commit_index
     while confirmed and confirmed[-1].index > commit_index:
         node.reads.refuse(confirmed.pop().reads, reason)
 
 
 def _given_up_ms(node: Node) -> int | None:
-    # As long as a leader is heard, the entries may be on their way.
+    # While this node hears from a leader, the missing entries may still arrive.
     confirmed, heard_ms = node.reads.confirmed, node.heard_leader_ms
     if not confirmed or confirmed[-1].index <= node.log.commit_index:
         return None
@@ -110,53 +114,57 @@ def _given_up_ms(node: Node) -> int | None:
     return last_ms + node.config.election_timeout_ms
 
 
-def settle(node: Node) -> None:
-    """Start the reads that wait, and refuse those that cannot be answered."""
+def dispatch(node: Node) -> None:
+    """Refuse the reads that depended on a former leader. On a follower, ask the leader for a read
+    index for the waiting reads.
+    """
     reads = node.reads
     _end_earlier_terms(node)
     asked = reads.asked
     if asked is not None and (asked.term, asked.leader) != (node.current_term, node.leader):
         reads.asked = None
         reads.refuse(asked.reads, "leader lost")
-    if node.leading is None and reads.waiting and reads.asked is None:
+    if node.leader_state is None and reads.waiting and reads.asked is None:
         _ask_leader(node)
 
 
 def may_serve(node: Node) -> bool:
-    """Whether reads wait at this leader that it may answer, once it knows that it leads.
+    """Return whether this node leads, has waiting reads, and has committed an entry of its term.
 
     "If the leader has not yet marked an entry from its current term committed, it waits until it
-    has done so" (thesis §6.4): before that it may not know what is committed.
+    has done so" (thesis §6.4). Before that it may not know which entries are committed.
     """
     reads = node.reads
     return (
-        node.leading is not None
+        node.leader_state is not None
         and bool(reads.waiting or reads.forwarded)
         and node.log.term(node.log.commit_index) == node.current_term
     )
 
 
-def join_round(node: Node, leading: Leading) -> None:
-    """A heartbeat is about to leave: answers to it confirm all earlier questions."""
+def join_round(node: Node, leader_state: LeaderState) -> None:
+    """Put all waiting reads into a round, which responses to the heartbeat just queued will
+    confirm.
+    """
     if not may_serve(node):
         return
     _end_earlier_terms(node)
     reads, index = node.reads, node.log.commit_index
-    reads.rounds.append(Round(leading.sequence, index, reads.waiting, reads.forwarded))
+    reads.rounds.append(ReadRound(leader_state.sequence, index, reads.waiting, reads.forwarded))
     reads.waiting, reads.forwarded = [], {}
-    confirm(node, leading)
+    confirm(node, leader_state)
 
 
-def confirm(node: Node, leading: Leading) -> None:
-    """Heartbeats were answered; confirm the rounds that a quorum has answered."""
+def confirm(node: Node, leader_state: LeaderState) -> None:
+    """Grant the reads of every round whose heartbeat a quorum has answered."""
     rounds = node.reads.rounds
     if not rounds or node.reads.served_term != node.current_term:
         return
 
     def answered(member: NodeId) -> int:
         if member == node.node_id:
-            return leading.sequence
-        progress = leading.progress.get(member)
+            return leader_state.sequence
+        progress = leader_state.progress.get(member)
         return progress.answered_sequence if progress else 0
 
     sequence = quorum.reached(node.membership, answered)
@@ -166,7 +174,7 @@ def confirm(node: Node, leading: Leading) -> None:
 
 
 def grant_waiting(node: Node) -> None:
-    """A lease covers all waiting reads: no round is needed."""
+    """Grant all waiting reads without a round of heartbeats. The leader must hold a valid lease."""
     reads = node.reads
     _grant(node, node.log.commit_index, reads.waiting, reads.forwarded)
     reads.waiting, reads.forwarded = [], {}
@@ -174,16 +182,16 @@ def grant_waiting(node: Node) -> None:
 
 def _grant(node: Node, index: int, here: list[int], forwarded: dict[NodeId, int]) -> None:
     if here:
-        node.reads.confirmed.append(Confirmed(index, here, node.now_ms))
+        node.reads.confirmed.append(ConfirmedReads(index, here, node.now_ms))
     for follower, request in forwarded.items():
         _answer(node, follower, request, index)
 
 
 def _end_earlier_terms(node: Node) -> None:
-    # Each term numbers its heartbeats anew: those of this term would confirm reads that wait for
-    # one of an earlier term.
+    # Heartbeat numbers restart in each term. If the rounds of an earlier term were kept, this
+    # term's heartbeats would confirm them.
     reads = node.reads
-    if node.leading is not None and reads.served_term == node.current_term:
+    if node.leader_state is not None and reads.served_term == node.current_term:
         return
     reads.served_term = node.current_term
     for lost in reads.rounds:
@@ -216,7 +224,7 @@ def _ask_leader(node: Node) -> None:
         return
     request, now_ms = reads.next_request, node.now_ms
     reads.next_request += 1
-    reads.asked = Asked(
+    reads.asked = ReadIndexRequest(
         leader,
         node.current_term,
         request,

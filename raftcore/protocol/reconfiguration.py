@@ -1,11 +1,11 @@
 """How a leader changes the membership (paper §6; thesis chapter 4).
 
-It makes one change at a time, and none before an entry of its own term is committed.  Otherwise two
-leaders could continue from the same membership with majorities that share no node.  This is the
-erratum to thesis §4.1: https://groups.google.com/g/raft-dev/c/t4xj6dJTP6E.
+A leader makes one change at a time, and none before an entry of its own term is committed.
+Otherwise two leaders could continue from the same membership with majorities that share no node.
+This is the erratum to thesis §4.1: https://groups.google.com/g/raft-dev/c/t4xj6dJTP6E.
 
-A membership is in force from its append.  Its consequences wait for its commit: leaving a joint
-configuration, stepping down, telling removed nodes.
+A membership is in force as soon as it is appended. Only after it is committed does the leader leave
+a joint configuration, step down if it is no longer a voter, and notify removed nodes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftcore import changes, quorum
 from raftcore.codec import encode_membership
 from raftcore.errors import ChangeRefused, NotLeader
 from raftcore.messages import Removed, TimeoutNow
-from raftcore.state import Leading, Node
+from raftcore.state import LeaderState, Node
 from raftcore.state.progress import Progress
 from raftcore.types import EntryKind, Membership, NodeId
 
@@ -24,58 +24,63 @@ from raftcore.types import EntryKind, Membership, NodeId
 def change(
     node: Node, wanted: Sequence[changes.Change], mode: changes.JointMode, based_on: int | None
 ) -> tuple[int, int]:
-    """Append the membership that these changes make; (index, term) of its entry."""
-    leading = _ready(node, based_on)
+    """Append the membership that results from `wanted`, and return the entry's index and term."""
+    leader_state = _ready(node, based_on)
     if node.membership.joint:
         raise ChangeRefused(
             "in progress", "A joint configuration is in force; ask again when it is left."
         )
 
     def caught_up(member: NodeId) -> bool:
-        progress = leading.progress.get(member)
+        progress = leader_state.progress.get(member)
         return progress is not None and progress.caught_up(node.now_ms, node.config)
 
-    return _append(node, leading, changes.changed(node.membership, wanted, mode, caught_up))
+    return _append(
+        node, leader_state, changes.apply_changes(node.membership, wanted, mode, caught_up)
+    )
 
 
 def leave_joint(node: Node) -> tuple[int, int]:
-    """Append the membership that follows the joint configuration; (index, term) of its entry."""
-    leading = _ready(node, None)
+    """Append the membership that ends the joint configuration, and return the entry's index and
+    term.
+    """
+    leader_state = _ready(node, None)
     if not node.membership.joint:
         raise ChangeRefused(
             "not joint", "No joint configuration is in force; there is nothing to do."
         )
-    return _append(node, leading, changes.left(node.membership))
+    return _append(node, leader_state, changes.after_joint(node.membership))
 
 
 def follow_up(node: Node) -> None:
-    """Do what had to wait until the membership in force is committed.
+    """Once the membership is committed, notify removed nodes, leave a joint configuration, or step
+    down if this leader is no longer a voter.
 
-    Each `take_effects` checks this, so it also covers what a transfer delayed or an earlier leader
-    began.
+    Every `take_effects` calls this, so it also finishes a change that a leadership transfer delayed
+    or that an earlier leader began.
     """
-    leading, log, membership = node.leading, node.log, node.membership
-    if leading is None or log.membership_index > log.commit_index:
+    leader_state, log, membership = node.leader_state, node.log, node.membership
+    if leader_state is None or log.membership_index > log.commit_index:
         return
-    for member in leading.leaving:
+    for member in leader_state.leaving:
         node.outbox.send(member, Removed(node.current_term, node.node_id))
-    leading.leaving = []
+    leader_state.leaving = []
     if membership.joint:
         if not membership.auto_leave or log.term(log.commit_index) != node.current_term:
             return
-        # This entry needs no client and has no size limit.  After a transfer, the next leader finds
-        # the joint configuration in its log and leaves it.
-        if leading.transfer is None:
-            _append(node, leading, changes.left(membership))
+        # The leader appends this entry by itself, exempt from the limit on uncommitted bytes.
+        # During a transfer it waits: the next leader finds the joint configuration and leaves it.
+        if leader_state.transfer is None:
+            _append(node, leader_state, changes.after_joint(membership))
     elif not quorum.is_voter(membership, node.node_id):
-        _step_down(node, leading)
+        _step_down(node, leader_state)
 
 
-def _ready(node: Node, based_on: int | None) -> Leading:
-    log, leading = node.log, node.leading
-    if leading is None:
+def _ready(node: Node, based_on: int | None) -> LeaderState:
+    log, leader_state = node.log, node.leader_state
+    if leader_state is None:
         raise NotLeader(node.leader)
-    if leading.transfer is not None:
+    if leader_state.transfer is not None:
         raise ChangeRefused("transferring", "Leadership is being handed over; ask the new leader.")
     if log.term(log.commit_index) != node.current_term:
         raise ChangeRefused(
@@ -92,34 +97,34 @@ def _ready(node: Node, based_on: int | None) -> Leading:
             f"The membership was changed by entry {log.membership_index}; what was asked for is "
             f"based on that of entry {based_on}. Look again, and ask for what is still wanted.",
         )
-    return leading
+    return leader_state
 
 
-def _append(node: Node, leading: Leading, membership: Membership) -> tuple[int, int]:
+def _append(node: Node, leader_state: LeaderState, membership: Membership) -> tuple[int, int]:
     index = node.append(EntryKind.MEMBERSHIP, encode_membership(membership))
-    _reconcile(node, leading)
+    _reconcile(node, leader_state)
     return index, node.current_term
 
 
-def _reconcile(node: Node, leading: Leading) -> None:
+def _reconcile(node: Node, leader_state: LeaderState) -> None:
     """Begin to send to new members, and stop sending to removed ones."""
-    known = leading.progress
+    known = leader_state.progress
     members = sorted(node.membership.members - {node.node_id})
-    leading.leaving += [member for member in known if member not in members]
+    leader_state.leaving += [member for member in known if member not in members]
     next_index = node.log.last_index
-    leading.progress = {
-        member: known.get(member) or Progress(next_index, leading.next_session())
+    leader_state.progress = {
+        member: known.get(member) or Progress(next_index, leader_state.next_session())
         for member in members
     }
 
 
-def _step_down(node: Node, leading: Leading) -> None:
+def _step_down(node: Node, leader_state: LeaderState) -> None:
     # "The leader steps down (returns to follower state) once it has committed the C_new log entry"
-    # (paper §6).  It asks the best remaining voter to campaign at once, which saves an election
+    # (paper §6). It asks the best remaining voter to campaign at once, which saves an election
     # timeout (thesis §4.2.2).
-    heirs = [
-        (-leading.progress[voter].match_index, voter)
+    successors = [
+        (-leader_state.progress[voter].match_index, voter)
         for voter in sorted(node.membership.voters - node.membership.witnesses)
     ]
-    node.outbox.send(min(heirs)[1], TimeoutNow(node.current_term, node.node_id))
+    node.outbox.send(min(successors)[1], TimeoutNow(node.current_term, node.node_id))
     node.become_follower(node.current_term, None)

@@ -1,21 +1,21 @@
-"""Installing a snapshot on a follower (paper §7, Figure 13).
+"""How a follower installs a snapshot (paper §7, Figure 13).
 
-A snapshot holds committed entries only, and every later leader has them (Leader Completeness,
-§5.4.3).  So a follower may install it whatever its sender and term, and an election does not waste
-a transfer of hours.  The answer leaves once the new log is on disk, and the node applies nothing
-after it before that.
+A snapshot holds only committed entries, and every later leader has them (Leader Completeness,
+§5.4.3). So a follower may install it whatever its sender and term, and an election does not waste a
+transfer that took hours. The follower neither acknowledges the snapshot nor applies later entries
+until its new log is on disk.
 """
 
 from __future__ import annotations
 
 from raftcore.messages import Snapshot
 from raftcore.protocol import follower
-from raftcore.state import Installing, Node
+from raftcore.state import Node, SnapshotInstall
 from raftcore.types import Role
 
 
 def arrived(node: Node, message: Snapshot) -> bool:
-    """A snapshot has arrived; returns whether the node will install it."""
+    """Handle a completely received snapshot, and return whether the node will install it."""
     meta, log = message.meta, node.log
     present = message.term >= node.current_term
     if not present:
@@ -23,14 +23,15 @@ def arrived(node: Node, message: Snapshot) -> bool:
         follower.refuse(node, message.leader, message.session)
     elif (message.term, message.leader) != (node.current_term, node.leader):
         node.become_follower(message.term, message.leader)
-        # It does not count as contact with a leader: it may have left long ago.
+        # A snapshot does not count as contact with the leader, who may have sent it long ago.
         node.heard_leader_ms = None
-    if node.leading is not None:
+    if node.leader_state is not None:
         return False
     wanted = meta.index > log.commit_index
     if wanted and log.holds(meta.index, meta.term):
         # "If existing log entry has same index and term as snapshot's last included entry, retain
-        # log entries following it" (Figure 13): and those before, which are applied as ever.
+        # log entries following it" (Figure 13). The node also keeps the earlier entries, and
+        # applies them as usual instead of loading the snapshot.
         log.commit_to(meta.index)
         wanted = False
     if wanted:
@@ -41,9 +42,9 @@ def arrived(node: Node, message: Snapshot) -> bool:
 
 
 def on_snapshot(node: Node, message: Snapshot) -> None:
-    """A snapshot without state has arrived, which is all that a witness needs.
+    """On a witness, install a snapshot that came as an ordinary message, with only its metadata.
 
-    The witness takes it even if it does not compact its own log: other nodes no longer have the
+    The witness does so even if it never compacts its own log, because the leader no longer has the
     entries.
     """
     if node.config.witness:
@@ -51,12 +52,14 @@ def on_snapshot(node: Node, message: Snapshot) -> None:
 
 
 def finish(node: Node) -> None:
-    """Log and state machine are the snapshot's: the node can campaign again."""
+    """End the installation once the log and the state machine have both reached the snapshot, so
+    that the node may campaign again.
+    """
     installing = node.installing
     if installing is None:
         return
     index = installing.meta.index
-    if node.log.stable_index >= index and node.applying.applied_index >= index:
+    if node.log.stable_index >= index and node.apply_state.applied_index >= index:
         node.installing = None
         node.reset_election_timer()
 
@@ -64,15 +67,15 @@ def finish(node: Node) -> None:
 def _install(node: Node, message: Snapshot) -> None:
     # "Discard the entire log" (Figure 13); pending writes to it no longer matter.
     meta, unfinished = message.meta, node.installing
-    skipped_from = node.applying.offered_index + 1
+    skipped_from = node.apply_state.offered_index + 1
     if unfinished is not None and not unfinished.handed_out:
         skipped_from = unfinished.skipped_from
     node.log.restore(meta)
-    node.applying.skip_to(meta.index)
+    node.apply_state.skip_to(meta.index)
     node.compaction.effects.clear()
     node.clock.observe(meta.time_ms, node.now_ms)
     if node.role is not Role.FOLLOWER:
         # A candidate's log has changed since it asked for votes.
         node.become_follower(node.current_term, None)
-    node.installing = Installing(meta, skipped_from)
+    node.installing = SnapshotInstall(meta, skipped_from)
     node.reset_election_timer()

@@ -1,31 +1,34 @@
-"""Voters that store no data, for two machines and a small third.
+"""Witnesses: voters that store no data, so that two machines and a small third can form a cluster.
 
-A witness stores index and term of every entry, so its vote and its copy mean the same as any
-voter's: it votes only for nodes that have every entry it knows.  It cannot pass on data, so it
-never leads, and witnesses are never a majority (`changes`).  So in any majority one voter has the
-data, and only a node with all of the data can win an election.
+A witness stores the index and term of every entry, so its vote and its acknowledgement mean the
+same as any voter's: it votes only for nodes that have every entry it knows. It cannot replicate
+data, so it never leads, and `changes` never lets witnesses form a majority. So every majority
+includes a voter with the data, and only a node with all of the data can win an election.
 
-This alone is not enough.  If the leader tells the witness of an entry that only the leader holds,
-and then dies, no remaining node can win the witness's vote.  So as long as the other voters with
-data work, the witness learns of an entry only after they have agreed on it without the witness, and
-any single failure leaves a node that can lead.  If they have not agreed for an election timeout,
-the leader needs the witness's vote and tells it everything.
+That is safe, but does not keep the cluster available. If the leader tells the witness of an entry
+that only the leader holds, and then dies, no remaining node can win the witness's vote. So while
+the voters with data are working, the witness learns of an entry only after they have formed a
+quorum for it by themselves. Any single failure then leaves a node that can lead. If they form no
+quorum for an election timeout, the leader needs the witness in order to commit, and sends it all
+entries that are durable on some voter.
 
-From then until the silent voter has caught up, its partner must not fail.  That would be the second
-failure: it loses nothing, but no node can write until the partner is back.
+From then until the silent voter has caught up, the other voter with data must not fail. That second
+failure would lose no data, but no node could write until that voter is back.
 """
 
 from __future__ import annotations
 
 from raftcore import quorum
 from raftcore.errors import InvariantViolation
-from raftcore.state import Leading, Node
+from raftcore.state import LeaderState, Node
 from raftcore.state.log import RaftLog
 from raftcore.types import Entry, EntryKind, Membership, NodeId
 
 
 def without_data(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """What a witness stores.  Memberships stay complete: it must know the voters."""
+    """Return the entries with the data of commands removed. Memberships stay complete, since a
+    witness must know the voters.
+    """
     return tuple(
         Entry(entry.index, entry.term, EntryKind.WITNESSED, entry.time_ms, b"")
         if entry.kind is EntryKind.COMMAND
@@ -34,10 +37,11 @@ def without_data(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
     )
 
 
-def keeps(node: Node, entries: tuple[Entry, ...]) -> tuple[Entry, ...] | None:
-    """What this node stores of the entries that it was sent; None if it must not take them.
+def entries_to_store(node: Node, entries: tuple[Entry, ...]) -> tuple[Entry, ...] | None:
+    """Return received entries in the form in which this node stores them.
 
-    Its own setting decides, not the leader's idea of it.
+    The node's own `Config.witness` decides, not the leader's membership. Return None if the node
+    stores data but the leader has sent entries without it.
     """
     if node.config.witness:
         return without_data(entries)
@@ -48,7 +52,9 @@ def keeps(node: Node, entries: tuple[Entry, ...]) -> tuple[Entry, ...] | None:
 
 
 def check_start(log: RaftLog, node_id: NodeId, *, witness: bool) -> None:
-    """Refuse to use a log without data as one with data, and the reverse."""
+    """At startup, raise an error if the log's membership contradicts the `witness` setting, or has
+    a majority of witnesses.
+    """
     membership = log.membership
     if any(
         len(half & membership.witnesses) >= quorum.majority(len(half))
@@ -64,34 +70,38 @@ def check_start(log: RaftLog, node_id: NodeId, *, witness: bool) -> None:
         )
 
 
-def limit(node: Node, leading: Leading) -> int:
-    """The last entry that witnesses may learn of.
+def index_limit(node: Node, leader_state: LeaderState) -> int:
+    """Return the last index that the leader may send to witnesses.
 
-    Always one on the disk of a voter with data.  Otherwise the leader's crash could lose it, or the
-    leader's removal from the voters, and then no node could win the witness's vote.
+    That entry is always on the disk of a voter with data. Otherwise the leader's crash, or its
+    removal from the voters, could lose the entry, and then no node could win a witness's vote.
     """
     membership, log = node.membership, node.log
 
     def held(member: NodeId) -> int:
         if member in membership.witnesses:
             return 0
-        return log.stable_index if member == node.node_id else leading.progress[member].match_index
+        return (
+            log.stable_index
+            if member == node.node_id
+            else leader_state.progress[member].match_index
+        )
 
     safe = max(map(held, quorum.voters(membership)))
-    if not _can_do_without(membership):
+    if not _has_quorum_without_witnesses(membership):
         return safe
     agreed = quorum.reached(membership, held)
-    waited_ms = node.now_ms - leading.agreed_since_ms
+    waited_ms = node.now_ms - leader_state.agreed_since_ms
     in_time = waited_ms < node.config.election_timeout_ms
-    if agreed >= leading.agreed_next:
-        leading.witnesses_needed = leading.witnesses_needed and not in_time
-        leading.agreed_next, leading.agreed_since_ms = log.last_index, node.now_ms
+    if agreed >= leader_state.agreed_next:
+        leader_state.witnesses_needed = leader_state.witnesses_needed and not in_time
+        leader_state.agreed_next, leader_state.agreed_since_ms = log.last_index, node.now_ms
     elif not in_time:
-        leading.witnesses_needed = True
-    return safe if leading.witnesses_needed else agreed
+        leader_state.witnesses_needed = True
+    return safe if leader_state.witnesses_needed else agreed
 
 
-def _can_do_without(membership: Membership) -> bool:
+def _has_quorum_without_witnesses(membership: Membership) -> bool:
     return all(
         len(half - membership.witnesses) >= quorum.majority(len(half))
         for half in quorum.halves(membership)

@@ -1,20 +1,21 @@
-"""Transfer of a snapshot's state from a leader to a follower, in chunks (paper §7).
+"""Transfers a snapshot from a leader to a follower in chunks (paper §7).
 
-It uses no sockets, files or clocks.  `SnapshotSender` says what to read and returns chunks,
-`SnapshotReceiver` says what to write and returns receipts, and the caller passes the time.  One
-chunk is on its way at a time, so each end needs memory for one chunk.
+This package uses no sockets, files or clocks. `SnapshotSender` tells the driver what to read and
+returns chunks. `SnapshotReceiver` tells the driver what to write and returns receipts. The driver
+passes the time. Only one chunk is in flight at a time, so each end needs memory for one chunk.
 
-The receiver says how much it has, and the sender continues there: after a loss, after a restart, or
-from another leader with the same snapshot.  Each chunk has a checksum and the digest of the whole;
-a snapshot with another digest is discarded.
+Each receipt says how many bytes the receiver has, and the sender continues from there. So a
+transfer resumes after a lost chunk, after the sender restarts, or from another leader with the same
+snapshot. Each chunk carries its own checksum and the digest of the whole snapshot. The receiver
+discards a snapshot that does not match that digest.
 
     sender                                receiver
     next(now) -> Wanted(offset, length)
     chunk(wanted, data read there)    ->  receive(chunk, now, commit_index) -> Received: what to do
     answered(receipt, now)            <-  receipt, once that is done
 
-The sending driver decides how long to wait for a receipt, and then calls `lost(now)`.  `answered`
-says whether a receipt is the expected one.
+The sending driver decides how long to wait for a receipt, and then calls `lost(now)`. `answered`
+returns whether a receipt belongs to this transfer.
 """
 
 from raftcore.snapshot_stream.chunk import (

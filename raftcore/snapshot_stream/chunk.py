@@ -1,7 +1,7 @@
-"""Chunks of a snapshot and receipts for them, and their bytes.
+"""The two messages of a snapshot transfer, chunks and receipts, and their encoding.
 
-What decodes is well formed: the chunk lies within its snapshot, and is what was sent.  How large a
-chunk may be is the transport's to limit, before it reads.
+A decoded chunk has passed its checksum and lies within its snapshot. The transport must limit a
+chunk's size before reading it.
 """
 
 from __future__ import annotations
@@ -23,31 +23,35 @@ SHA256_BYTES = 32
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Some of a snapshot, and of which."""
+    """One piece of a snapshot's content, with the information that identifies the snapshot."""
 
     message: Snapshot
-    """By which it is sent.  `message.meta.size` is that of the whole."""
+    """The core's message for this transfer. `message.meta.size` is the size of the whole snapshot.
+    """
     sha256: bytes
-    """Of the whole: with the meta it says which snapshot this is.  Two nodes' snapshots of the same
-    entry need not have the same bytes."""
+    """The digest of the whole snapshot. The metadata alone does not identify the content, since two
+    nodes' snapshots at the same index may differ in their bytes.
+    """
     offset: int
     data: bytes
-    """None asks how much the receiver has."""
+    """The content at `offset`. An empty chunk asks the receiver how many bytes it has."""
 
 
 class Verdict(IntEnum):
-    """What a receiver says; the numbers are part of the format."""
+    """The receiver's response to a chunk. The numbers are part of the wire format."""
 
     MORE = 1
-    """Go on from `offset`."""
+    """The sender should continue from `Receipt.offset`."""
     DONE = 2
-    """All of it is here and durable, or is not needed any more."""
+    """The receiver has the whole snapshot on disk, or no longer needs it."""
     BUSY = 3
-    """Another one is coming in, which is newer or from a later leader: try again later."""
+    """The receiver is busy with a newer snapshot or a later leader's, so the sender should retry
+    later.
+    """
     FAILED = 4
-    """It could not be written, or did not come to what it should."""
+    """The receiver could not write the snapshot, or the content did not match its digest."""
     REFUSED = 5
-    """Never: it is larger than this receiver takes."""
+    """The snapshot exceeds the receiver's size limit, so a retry is useless."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,14 +62,16 @@ class Receipt:
     term: int
     session: int
     index: int
-    """These three are of the chunk's message: what is answered."""
+    """The snapshot's last index. With `term` and `session`, which are also copied from the chunk's
+    message, it identifies the transfer.
+    """
     verdict: Verdict
     offset: int = 0
-    """How much the receiver has."""
+    """The number of bytes of the snapshot that the receiver has."""
 
 
 def encode_chunk(chunk: Chunk) -> bytes:
-    """A chunk as it travels."""
+    """Encode a chunk for the network, with a checksum."""
     message = encode_message(chunk.message)
     return pb.Chunk(
         message=message,
@@ -77,7 +83,7 @@ def encode_chunk(chunk: Chunk) -> bytes:
 
 
 def decode_chunk(data: bytes) -> Chunk:
-    """The chunk that `encode_chunk` made these bytes of; `Malformed` for any others."""
+    """Decode the result of `encode_chunk`, or raise `Malformed`."""
     try:
         parsed = pb.Chunk.FromString(data)
     except DecodeError as error:
@@ -100,7 +106,7 @@ def _crc(message: bytes, sha256: bytes, offset: int, data: bytes) -> int:
 
 
 def encode_receipt(receipt: Receipt) -> bytes:
-    """A receipt as it travels."""
+    """Encode a receipt for the network."""
     return pb.Receipt(
         follower=receipt.follower,
         term=receipt.term,
@@ -112,7 +118,7 @@ def encode_receipt(receipt: Receipt) -> bytes:
 
 
 def decode_receipt(data: bytes) -> Receipt:
-    """The receipt that `encode_receipt` made these bytes of; `Malformed` for any others."""
+    """Decode the result of `encode_receipt`, or raise `Malformed`."""
     try:
         parsed = pb.Receipt.FromString(data)
     except DecodeError as error:

@@ -1,7 +1,8 @@
-"""The receiving end: which chunks to accept, and what to do with them.
+"""The receiving end of a snapshot transfer, which decides which chunks to write.
 
-One snapshot comes in at a time.  Another one replaces it if a later leader sends it, if it is
-newer, if the same leader has begun it again, or if the present one has been silent for long.
+A node receives one snapshot at a time. Another snapshot replaces the unfinished one if it comes
+from a later leader, if it is newer, if the same leader has restarted the transfer, or if the
+unfinished transfer has been idle for too long.
 """
 
 from __future__ import annotations
@@ -19,33 +20,39 @@ if TYPE_CHECKING:
     from raftcore.messages import Snapshot
 
 IDLE_MS = 60_000
-"""After so long without a chunk, what came in makes room for any other."""
+"""After this long without a chunk, any other snapshot may replace the unfinished one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """What is to be done, in this order; then the receipt is to be sent.
+    """The steps that the driver must take for a chunk, in field order, before it sends `receipt`.
 
-    Where the store fails, `SnapshotReceiver.failed` gives the receipt to send instead.
+    If the snapshot store fails, the driver sends the receipt from `SnapshotReceiver.failed`
+    instead.
     """
 
     receipt: Receipt
     drop: bool = False
-    """Abort the writer: what came in so far is not wanted any more."""
+    """Whether the driver must abort its current snapshot writer, whose content is no longer wanted.
+    """
     begin: SnapshotMeta | None = None
-    """Begin to write this one."""
+    """The metadata of a snapshot for which the driver must begin a writer, if any."""
     write: bytes = b""
-    """Write this behind what was written."""
+    """The bytes that the driver must append to the writer."""
     commit: bool = False
-    """All of it was written, and is what it should be: commit the writer."""
+    """Whether the driver must commit the writer, because the snapshot is complete and matches its
+    digest.
+    """
     arrived: Snapshot | None = None
-    """Tell the core with `snapshot_arrived`, once the store has it."""
+    """The message that the driver must pass to `RaftCore.snapshot_arrived` after these steps, if
+    any.
+    """
 
 
 @dataclass(slots=True)
 class _Unfinished:
     message: Snapshot
-    """The latest by which it is sent."""
+    """The newest message under which this snapshot has been sent."""
     sha256: bytes
     touched_ms: int
     offset: int = 0
@@ -56,7 +63,10 @@ class _Unfinished:
 
 
 class SnapshotReceiver:
-    """Of one node.  What it has begun ends with the process, as the store's unfinished files do."""
+    """Receives the snapshots for one node.
+
+    An unfinished transfer is lost when the process ends, as are the store's unfinished files.
+    """
 
     def __init__(
         self, node_id: NodeId, *, size_max: int | None = None, idle_ms: int = IDLE_MS
@@ -66,15 +76,19 @@ class SnapshotReceiver:
         self._idle_ms = idle_ms
         self._unfinished: _Unfinished | None = None
         self._complete: tuple[SnapshotMeta, bytes] | None = None
-        """The last that came in whole."""
+        """The metadata and digest of the last snapshot that was received completely."""
 
     @property
     def offset(self) -> int | None:
-        """How much of the one that comes in is here; None while none does."""
+        """The number of bytes received of the unfinished snapshot, or None if there is none."""
         return self._unfinished.offset if self._unfinished is not None else None
 
     def receive(self, chunk: Chunk, now_ms: int, *, commit_index: int) -> Received:
-        """Take a chunk; `commit_index` is the core's, and what it covers needs no snapshot."""
+        """Handle a chunk, and return the steps that the driver must take.
+
+        `commit_index` is the core's. A snapshot that does not reach beyond it is not needed, and is
+        reported as done.
+        """
         message, meta = chunk.message, chunk.message.meta
         drop = self.forget_if_covered(commit_index)
         if meta.index <= commit_index:
@@ -86,7 +100,7 @@ class SnapshotReceiver:
         known = self._unfinished
         begin = None
         if known is None or not known.is_of(chunk):
-            if known is not None and not self._gives_way(known, message, now_ms):
+            if known is not None and not self._may_be_replaced(known, message, now_ms):
                 return Received(self._receipt(chunk, Verdict.BUSY), drop)
             drop = drop or known is not None
             known = self._unfinished = _Unfinished(message, chunk.sha256, now_ms)
@@ -99,7 +113,7 @@ class SnapshotReceiver:
     def _take(
         self, known: _Unfinished, chunk: Chunk, *, begin: SnapshotMeta | None, drop: bool
     ) -> Received:
-        """Take what stands right behind what is here; nothing that leaves a gap or comes again."""
+        """Accept the chunk's data only if it starts exactly where the received data ends."""
         write = chunk.data if chunk.offset == known.offset else b""
         known.digest.update(write)
         known.offset += len(write)
@@ -109,25 +123,29 @@ class SnapshotReceiver:
             return Received(receipt, drop, begin, write)
         self._unfinished = None
         if known.digest.digest() != known.sha256:
-            # What was begun in this very step is not begun at all.
+            # If this chunk would have begun the snapshot, there is no writer to abort.
             drop = drop or begin is None
             return Received(self._receipt(chunk, Verdict.FAILED), drop)
         self._complete = meta, known.sha256
         receipt = self._receipt(chunk, Verdict.DONE, meta.size)
         return Received(receipt, drop, begin, write, commit=True, arrived=known.message)
 
-    def _gives_way(self, known: _Unfinished, message: Snapshot, now_ms: int) -> bool:
+    def _may_be_replaced(self, known: _Unfinished, message: Snapshot, now_ms: int) -> bool:
         idle = now_ms - known.touched_ms >= self._idle_ms
         return idle or _rank(message) > _rank(known.message)
 
     def failed(self, chunk: Chunk) -> Receipt:
-        """The store could not do what was said, or has not got it any more: begin anew."""
+        """Forget the transfer because the store failed or lost the snapshot, and return the receipt
+        to send.
+        """
         self._unfinished = None
         self._complete = None
         return self._receipt(chunk, Verdict.FAILED)
 
     def forget_if_covered(self, commit_index: int) -> bool:
-        """Forget what is not needed any more; whether there is something to abort."""
+        """Forget the unfinished snapshot if `commit_index` has reached it, and return whether the
+        driver must abort its writer.
+        """
         if self._unfinished is None or self._unfinished.message.meta.index > commit_index:
             return False
         self._unfinished = None
@@ -141,5 +159,9 @@ class SnapshotReceiver:
 
 
 def _rank(message: Snapshot) -> tuple[int, int, int]:
-    """A later leader's first, whatever it sends: an earlier one may not be there to finish."""
+    """Return the key by which a transfer takes precedence over another.
+
+    The term comes first, even before the index, because an earlier leader may never finish its
+    transfer.
+    """
     return message.term, message.meta.index, message.session

@@ -1,4 +1,4 @@
-"""The sending end: what to send when, how fast, and when to give up."""
+"""The sending end of a snapshot transfer, which handles rate limits, retries and giving up."""
 
 from __future__ import annotations
 
@@ -13,19 +13,21 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 1 << 20
 RETRY_MS = 1000
 ATTEMPTS_MAX = 30
-"""In a row that bring the receiver nothing."""
+"""The sender gives up after this many consecutive attempts without progress."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """A part of the snapshot to be sent now; one of no length asks how much the receiver has."""
+    """The range of the snapshot that the driver must read and send next. A length of 0 asks the
+    receiver how many bytes it has.
+    """
 
     offset: int
     length: int
 
 
 class SnapshotSender:
-    """Of one snapshot to one follower: of one `SendSnapshot`."""
+    """Sends one snapshot to one follower, for one `SendSnapshot` effect."""
 
     def __init__(
         self,
@@ -38,7 +40,7 @@ class SnapshotSender:
         retry_ms: int = RETRY_MS,
         attempts_max: int = ATTEMPTS_MAX,
     ) -> None:
-        """`bytes_per_s` bounds what is sent, but for one chunk at a time; None does not."""
+        """Prepare a transfer. `bytes_per_s` limits its rate, with bursts of one chunk."""
         if min(chunk_bytes, attempts_max) < 1 or (bytes_per_s is not None and bytes_per_s < 1):
             raise ValueError("chunk_bytes, attempts_max and bytes_per_s must be positive")
         self.message = message
@@ -48,23 +50,24 @@ class SnapshotSender:
         self._retry_ms = retry_ms
         self._attempts_max = attempts_max
         self._free_us = now_ms * 1000
-        """When the next one may be sent."""
+        """The earliest time, in microseconds, at which the next chunk may be sent."""
         self._received: int | None = None
-        """What the receiver has; None until it has said so."""
+        """The number of bytes that the receiver has, or None until a receipt has reported it."""
         self._attempts = 0
         self._in_flight = False
         self.ok: bool | None = None
-        """Whether it is all there; None while it is not known.  For `core.snapshot_sent`."""
+        """Whether the transfer succeeded, or None while it runs. Pass it to `core.snapshot_sent`.
+        """
 
     @property
     def progress(self) -> tuple[int, int]:
-        """How many bytes the receiver has, of how many."""
+        """The number of bytes that the receiver has, and the snapshot's size."""
         return self._received or 0, self.message.meta.size
 
     def next(self, now_ms: int) -> Wanted | None:
-        """What to send now; None while an answer or its time is awaited, or when it is over.
+        """Return the range to send now, or None if the sender must wait or the transfer is over.
 
-        What it gives is taken for sent: `answered` or `lost` has to follow.
+        The range counts as sent, so the driver must later call `answered` or `lost`.
         """
         if self.ok is not None or self._in_flight or now_ms * 1000 < self._free_us:
             return None
@@ -77,19 +80,23 @@ class SnapshotSender:
         return Wanted(self._received, length)
 
     def next_timer(self) -> int | None:
-        """When `next` will have something; None while an answer is awaited, or when it is over."""
+        """Return when `next` will have a range to send, or None if a receipt is outstanding or the
+        transfer is over.
+        """
         if self.ok is not None or self._in_flight:
             return None
         return -(-self._free_us // 1000)
 
     def chunk(self, wanted: Wanted, data: bytes) -> Chunk:
-        """The chunk to send, with what was read from the snapshot at the place wanted."""
+        """Return the chunk for `data`, which the driver has read from the range `wanted`."""
         if len(data) != wanted.length:
             raise ValueError(f"{len(data)} bytes instead of {wanted.length}")
         return Chunk(self.message, self._sha256, wanted.offset, data)
 
     def answered(self, receipt: Receipt, now_ms: int) -> bool:
-        """The receiver has answered; False if this is of another transfer: go on waiting."""
+        """Handle a receipt. Return False if it belongs to another transfer, in which case the
+        driver keeps waiting.
+        """
         message = self.message
         of = (receipt.term, receipt.session, receipt.index)
         if of != (message.term, message.session, message.meta.index):
@@ -106,7 +113,7 @@ class SnapshotSender:
             self.ok = True
         elif receipt.verdict is Verdict.BUSY:
             self._received = None
-            self._fall_behind(now_ms)
+            self._schedule_retry(now_ms)
         elif receipt.verdict is Verdict.MORE and receipt.offset < message.meta.size:
             before, self._received = self._received, receipt.offset
             if before is None:
@@ -114,24 +121,28 @@ class SnapshotSender:
             if receipt.offset > before:
                 self._attempts = 0
             else:
-                self._fall_behind(now_ms)
+                self._schedule_retry(now_ms)
         else:
-            # Whether to try again, and with which snapshot, the core says after a pause.
+            # After a pause, the core decides whether to try again, and with which snapshot.
             self.ok = False
 
     def lost(self, now_ms: int) -> None:
-        """No answer came, or the connection broke: ask again how much has arrived."""
+        """Report a missing receipt or a broken connection. The sender will ask again how many bytes
+        arrived.
+        """
         if self.ok is None:
             self._in_flight = False
             self._received = None
-            self._fall_behind(now_ms)
+            self._schedule_retry(now_ms)
 
     def give_up(self) -> None:
-        """The snapshot cannot be read, or another one is to be sent."""
+        """Abandon the transfer, for example because the snapshot is unreadable or has been
+        superseded.
+        """
         if self.ok is None:
             self.ok = False
 
-    def _fall_behind(self, now_ms: int) -> None:
+    def _schedule_retry(self, now_ms: int) -> None:
         self._attempts += 1
         self._free_us = max(self._free_us, (now_ms + self._retry_ms) * 1000)
         if self._attempts >= self._attempts_max:

@@ -1,12 +1,16 @@
-"""What a node stores.  The rules are in `protocol/`.
+"""A node's in-memory state. The rules that change it are in `protocol/`.
 
-Node                node, leading (what only a leader has), clock
-Log                 log, with terms, membership and writes as parts
-Followers           progress (what a leader knows of each)
-Output              outbox (messages), applying (entries), reads (answers)
+node                       term, vote, role and timers; holds all the other parts
+leader, progress           the state that only a leader has, and its record of each follower
+log                        the log, with its tail in memory
+terms, membership, writes  the log's terms, its memberships and its unfinished disk writes
+apply                      how far the state machine has applied the log
+outbox                     outgoing messages
+reads                      pending linearizable reads
+clock                      cluster time
 """
 
-from raftcore.state.leading import HEARTBEATS_REMEMBERED_MAX, Leading, Transfer
-from raftcore.state.node import Installing, Node
+from raftcore.state.leader import HEARTBEATS_REMEMBERED_MAX, LeaderState, Transfer
+from raftcore.state.node import Node, SnapshotInstall
 
-__all__ = ["HEARTBEATS_REMEMBERED_MAX", "Installing", "Leading", "Node", "Transfer"]
+__all__ = ["HEARTBEATS_REMEMBERED_MAX", "LeaderState", "Node", "SnapshotInstall", "Transfer"]

@@ -1,7 +1,8 @@
-"""Cluster time: a millisecond counter that leaders stamp on entries, never a wall clock.
+"""Cluster time, a millisecond counter that leaders stamp on entries. It is not wall-clock time.
 
-Between two stamps each node adds its own elapsed time.  It never decreases on a node, and so never
-decreases along the log: a leader has seen every entry it holds.
+Each node estimates cluster time as the last stamp that it saw plus its own elapsed time. The
+estimate never decreases on a node. A leader has seen the stamp of every entry in its log, so the
+stamps never decrease along the log either.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from raftcore.codec import NUMBER_MAX
 
 STEP_MAX_MS = 1 << 30
-"""About twelve days."""
+"""The most that one heartbeat can advance a follower's cluster time: about twelve days."""
 
 
 class ClusterClock:
@@ -22,18 +23,18 @@ class ClusterClock:
         self._at_ms = now_ms
 
     def read(self, now_ms: int) -> int:
-        """Cluster time now; it stops at the largest number."""
+        """Return the current cluster time, capped at `NUMBER_MAX`."""
         elapsed_ms = now_ms - self._at_ms
         return min(self._value_ms + elapsed_ms, NUMBER_MAX) if elapsed_ms > 0 else self._value_ms
 
     def observe(self, value_ms: int, now_ms: int) -> None:
-        """The stamp of an entry: advance to it if it is later."""
+        """Advance the clock to an entry's time stamp, if the stamp is later."""
         self._value_ms = max(value_ms, self.read(now_ms))
         self._at_ms = max(now_ms, self._at_ms)
 
     def follow(self, value_ms: int, now_ms: int) -> None:
-        """A leader's estimate, which no entry holds: advance to it in steps.
+        """Advance the clock towards the time in a leader's heartbeat, by at most `STEP_MAX_MS`.
 
-        Otherwise one message could set the time to its maximum for good.
+        Without the limit, one bad message could set the time to its maximum permanently.
         """
         self.observe(min(value_ms, self.read(now_ms) + STEP_MAX_MS), now_ms)

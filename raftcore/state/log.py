@@ -1,10 +1,10 @@
-"""The log as the protocol sees it: what is on disk, and what will be.
+"""The log as the protocol sees it, including entries that are not yet on disk.
 
-Older entries come from the `LogReader`.  The tail is in memory.  It holds at least every entry that
-is not durable, not committed or not given out to be applied, and a limited number of other recent
-ones.  Before the first entry is a boundary: an entry that a snapshot covers, of which only the term
-is needed (paper §7).  Committed entries are never cut off (State Machine Safety, paper §5.4.3): an
-attempt raises `InvariantViolation`.
+The tail of the log is in memory, and older entries come from the `LogReader`. The tail holds every
+entry that is not yet durable, committed and handed to the driver in an `Apply`, plus a limited
+cache of other recent entries. Of the entry just before the first, which a snapshot covers, only the
+term is kept (paper §7). An attempt to truncate committed entries raises `InvariantViolation` (State
+Machine Safety, paper §5.4.3).
 """
 
 from __future__ import annotations
@@ -23,17 +23,22 @@ if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader
 
 ENTRY_OVERHEAD_BYTES = 64
-"""Added to the bytes of each entry's data, so that a million empty entries are not free."""
+"""The bytes that each entry counts for in addition to its data, so that empty entries also count
+towards size limits.
+"""
 
 
 def entry_size(entry: Entry) -> int:
-    """What an entry counts for wherever bytes are limited."""
+    """Return the size that an entry counts for in the core's byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
 class RaftLog:
-    """Invariants: applied <= commit_index <= last_index; stable_index <= last_index;
-    first_index - 1 <= snapshot.index <= commit_index."""
+    """A node's log with its commit index, combining the entries on disk with a tail in memory.
+
+    Invariants: applied <= commit_index <= last_index; stable_index <= last_index; first_index - 1
+    <= snapshot.index <= commit_index.
+    """
 
     __slots__ = (
         "_base",
@@ -59,6 +64,7 @@ class RaftLog:
     ) -> None:
         last_index = reader.last_index
         snapshot = _checked_snapshot(reader)
+        """The metadata of the newest snapshot that this node has taken or installed."""
         if not reader.first_index - 1 <= applied_index <= last_index:
             raise InvariantViolation(
                 f"Applied up to {applied_index}, but the log holds {reader.first_index} to "
@@ -69,23 +75,25 @@ class RaftLog:
         self.writes = Writes()
         self.last_index = last_index
         self.stable_index = last_index
-        """Durable here up to this index."""
+        """The last index that is durable on this node."""
         self.commit_index = max(applied_index, snapshot.index if snapshot else 0)
         self.snapshot = snapshot
         """The newest snapshot of this log, or the one it began with."""
         self.first_index = reader.first_index
-        """The oldest entry that can be sent: the term of the one before it is known."""
+        """The index of the oldest entry that can be sent. Sending an entry requires the term of its
+        predecessor.
+        """
         if snapshot is not None and 1 < reader.first_index <= snapshot.index:
-            # The entry before the oldest on disk is unknown, so the oldest is the boundary; but
-            # before the very first there is none.
+            # The term before the oldest entry on disk is unknown, so that entry cannot be sent and
+            # serves only as a predecessor. Entry 1 is the exception, as it needs none.
             self.first_index += 1
-        # Given out to be written, up to this index.
+        # The last index that the driver has been asked to write.
         self._offered = last_index
         self._terms = TermRuns.of(reader)
         self._memberships = MembershipHistory.of(reader, bootstrap)
-        # The tail begins at index _tail_first.  _ends holds the running total of sizes after each
-        # of its entries, _base the one before the first, _total the one after the last: the bytes
-        # of any range are a subtraction.
+        # The tail begins at index _tail_first. _ends holds the running total of sizes after each
+        # entry of the tail, _base the total before the first, and _total the total after the last.
+        # The size of any range is then one subtraction.
         self._tail: list[Entry] = []
         self._tail_first = last_index + 1
         self._ends: list[int] = []
@@ -96,7 +104,7 @@ class RaftLog:
 
     @property
     def last_term(self) -> int:
-        """Term of the last entry; 0 for an empty log."""
+        """The term of the last entry, or 0 for an empty log."""
         return self._terms.last_term
 
     @property
@@ -110,7 +118,7 @@ class RaftLog:
         return self._memberships.index
 
     def memberships_that_may_count(self) -> list[Membership]:
-        """The one in force, and the one before it while the first is not known to be committed."""
+        """Return the membership in force and, if it may be uncommitted, the previous one."""
         history = self._memberships
         if history.index <= self.commit_index:
             return [history.current]
@@ -118,37 +126,38 @@ class RaftLog:
 
     @property
     def uncommitted_bytes(self) -> int:
-        """Bytes that wait for commitment.  Computed each time, so a new term cannot make it
-        outdated."""
+        """The size of the uncommitted entries. It is computed on each call, since a stored counter
+        could become wrong when the term changes.
+        """
         committed = self.commit_index - self._tail_first
         return self._total - (self._ends[committed] if committed >= 0 else self._base)
 
     @property
     def memory_bytes(self) -> int:
-        """What the entries in memory count for."""
+        """The size of the entries in memory, as counted by `entry_size`."""
         return self._total - self._base
 
     def bytes_between(self, index: int, last: int) -> int:
-        """About how many bytes the entries after `index`, up to `last`, take on disk."""
+        """Return the approximate size on disk of the entries after `index`, up to `last`."""
         return self._reader.bytes_after(index) - self._reader.bytes_after(last)
 
     @property
     def snapshot_index(self) -> int:
-        """What the newest snapshot covers; 0 without one."""
+        """The last index that the newest snapshot covers, or 0 if there is no snapshot."""
         return self.snapshot.index if self.snapshot is not None else 0
 
     def meta(self, index: int) -> SnapshotMeta:
-        """The metadata of a snapshot of the state up to here, after the newest one."""
+        """Return the metadata for a snapshot at `index`, which must be after the last one."""
         membership_index, membership = self._memberships.at(index)
         time_ms = self.entries(index, index, 1)[0].time_ms
         return SnapshotMeta(index, self.term(index), time_ms, membership, membership_index)
 
     def term(self, index: int) -> int:
-        """Term of the entry at `index`, 0 at 0; the index is in the log, or just before it."""
+        """Return the term at `index`, which is in the log or just before it. Index 0 has term 0."""
         return self._terms.term(index)
 
     def last_time_ms(self) -> int:
-        """Cluster time of the last entry; 0 for an empty log."""
+        """Return the cluster time of the last entry, or 0 for an empty log."""
         if self._tail:
             return self._tail[-1].time_ms
         if self.snapshot is not None and self.snapshot.index == self.last_index:
@@ -158,11 +167,13 @@ class RaftLog:
         return self._reader.entries(self.last_index, self.last_index, 1)[0].time_ms
 
     def matches(self, index: int, term: int) -> bool:
-        """Whether an entry of this index and term is in the log (paper §5.3, consistency check)."""
+        """Return whether the log has an entry with this index and term (the consistency check of
+        paper §5.3).
+        """
         if index > self.last_index:
             return False
         if index < self.first_index - 1:
-            # Compacted: only committed entries are, and those are equal everywhere.
+            # Only committed entries are compacted, and those are equal on all nodes.
             return True
         if self._terms.term(index) == term:
             return True
@@ -174,23 +185,28 @@ class RaftLog:
         return False
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether this very entry is in the log; this node has not committed it yet."""
+        """Return whether the log has an entry with this term at `index`, which must be above the
+        commit index.
+        """
         return index <= self.last_index and self._terms.term(index) == term
 
     def last_index_at_most(self, index: int, term: int) -> int:
-        """The last index up to `index` where this log can agree with one that has `term` there.
+        """Return the last index, up to `index`, at which this log can agree with another log.
 
-        Terms never decrease along a log.  So after the other log's entry of `term`, all entries
-        here of a later term differ (paper §5.3, end, for both logs).
+        The other log has `term` at `index`. Terms never decrease along a log, so none of its
+        earlier entries can match an entry of a later term here. Both leader and follower use this
+        to skip whole terms after a mismatch (end of paper §5.3).
         """
         return self._terms.last_at_most(min(index, self.last_index), term)
 
     def in_memory(self, index: int) -> bool:
-        """Whether this entry can be read without the disk."""
+        """Return whether the entry at `index` can be read without using the disk."""
         return index >= self._tail_first
 
     def entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from `first` to at most `last`: at least one, then up to `bytes_max`."""
+        """Return the entries from `first` to at most `last` that fit in `bytes_max`, but at least
+        one.
+        """
         start = first - self._tail_first
         if start < 0:
             return self._reader.entries(first, min(last, self._tail_first - 1), bytes_max)
@@ -207,7 +223,7 @@ class RaftLog:
         if entry.index != self.last_index + 1 or entry.term < self._terms.last_term:
             raise InvariantViolation(f"{entry!r} does not continue a log of {self.last_index}")
         if entry.kind is EntryKind.MEMBERSHIP:
-            # First, since only this can fail, and then nothing may have changed.
+            # This step comes first because only it can fail, and a failure must change nothing.
             self._memberships.append(entry)
         if entry.term != self._terms.last_term:
             self._terms.begin(entry.index, entry.term)
@@ -216,13 +232,13 @@ class RaftLog:
         self._ends.append(self._total)
         self.last_index = entry.index
 
-    def graft(self, entries: Sequence[Entry]) -> None:
-        """Take a leader's entries, whose predecessor matches.
+    def merge(self, entries: Sequence[Entry]) -> None:
+        """Merge a leader's entries into the log. The entry before them must already match.
 
         "If an existing entry conflicts with a new one (same index but different terms), delete the
         existing entry and all that follow it; append any new entries not already in the log"
-        (paper, Figure 2).  Only a conflict deletes: a message that ends early says nothing about
-        later entries, since it may have been sent before them.
+        (paper, Figure 2). Only a conflict deletes entries. A message that ends before the log does
+        says nothing about the later entries, since it may have been sent before them.
         """
         known = min(len(entries), self.last_index - entries[0].index + 1) if entries else 0
         if known > 0 and not self.matches(entries[known - 1].index, entries[known - 1].term):
@@ -236,7 +252,7 @@ class RaftLog:
             self.append(entry)
 
     def commit_to(self, index: int) -> None:
-        """Raise the commit index; it never falls."""
+        """Raise the commit index to `index`, unless it is already higher."""
         if index > self.last_index:
             raise InvariantViolation(
                 f"Told that {index} is committed, but this log ends at {self.last_index}: "
@@ -266,9 +282,10 @@ class RaftLog:
     # ------------------------------------------------------------------ snapshots
 
     def compact(self, meta: SnapshotMeta, through: int) -> None:
-        """A snapshot covers the log up to `meta.index`, and the log drops entries up to `through`.
+        """Record a snapshot up to `meta.index`, and drop the entries up to `through`.
 
-        `meta.index` is in the log and committed.  Some entries before it may stay for followers.
+        The entry at `meta.index` must be in the log and committed. The entries between `through`
+        and `meta.index` stay for followers that lag.
         """
         if not through <= meta.index <= self.commit_index or self.term(meta.index) != meta.term:
             raise InvariantViolation(
@@ -281,9 +298,10 @@ class RaftLog:
             self.first_index = through + 1
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """A snapshot that reaches beyond the commit index replaces the log (paper §7).
+        """Replace the whole log with a snapshot that reaches beyond the commit index (paper §7).
 
-        Writes of the old log do not make the new one durable: only its own write does.
+        The new log is durable only when the snapshot's own write is confirmed. Pending writes of
+        the old log do not count for it.
         """
         if meta.index <= self.commit_index:
             raise InvariantViolation(f"{self.commit_index} is committed, beyond {meta!r}.")
@@ -302,7 +320,7 @@ class RaftLog:
     # ------------------------------------------------------------------ disk
 
     def take_unwritten(self) -> tuple[Entry, ...]:
-        """Entries without a write yet."""
+        """Return the entries that have not been in a `Persist` yet, and mark them as handed out."""
         if self._offered == self.last_index:
             return ()
         entries = tuple(self._tail[self._offered + 1 - self._tail_first :])
@@ -310,17 +328,18 @@ class RaftLog:
         return entries
 
     def persisted(self, ticket: int) -> None:
-        """The writes up to this ticket are durable."""
+        """Advance `stable_index`, now that the writes up to `ticket` are durable."""
         self.stable_index = max(self.stable_index, self.writes.confirm(ticket))
 
     def trim(self, applied_index: int) -> None:
-        """Drop the oldest entries in memory that are not needed, if there are too many.
+        """Evict the oldest entries from memory if the cache is over its limit.
 
-        Called with the last index given out to be applied: at most commit_index and stable_index.
+        `applied_index` is the last index that the driver has received in an `Apply`, which is at
+        most commit_index and stable_index. Later entries are never evicted.
         """
         if self._total - self._base <= self._cache_bytes_max:
             return
-        # A quarter more than necessary, so that the list does not move for each entry.
+        # Shrink to three quarters of the limit, so that the list is not shifted for each entry.
         enough = self._total - self._cache_bytes_max * 3 // 4
         cut = min(bisect_right(self._ends, enough), applied_index + 1 - self._tail_first)
         if cut > 0:

@@ -12,9 +12,9 @@ from raftcore import quorum
 from raftcore.config import Config
 from raftcore.effects import Compact, InstallSnapshot, Persist, TakeSnapshot
 from raftcore.errors import InvariantViolation
-from raftcore.state.applying import Applying
+from raftcore.state.apply import ApplyState
 from raftcore.state.clock import ClusterClock
-from raftcore.state.leading import Leading
+from raftcore.state.leader import LeaderState
 from raftcore.state.log import RaftLog
 from raftcore.state.outbox import Outbox
 from raftcore.state.reads import PendingReads
@@ -30,42 +30,46 @@ from raftcore.types import (
 
 
 @dataclass(slots=True)
-class Installing:
+class SnapshotInstall:
     """A snapshot that is replacing this node's log and state machine (paper §7)."""
 
     meta: SnapshotMeta
     skipped_from: int
-    """The first entry that is not given out to be applied because of it."""
+    """The first index that the snapshot skips, so that the driver never gets it in an `Apply`."""
     handed_out: bool = False
 
 
 @dataclass(slots=True)
-class Compaction:
-    """Snapshots of this node's own state, and what its log drops because of them."""
+class CompactionState:
+    """The state of this node's own snapshotting and log compaction."""
 
     asked: bool = False
-    """The driver has not answered yet."""
+    """Whether the core has asked the driver for a snapshot and still awaits the result."""
     due_ms: int = 0
-    """The core does not ask for the next one before this."""
+    """The earliest time at which the core asks for a snapshot again after a failure."""
     unusable_index: int = 0
-    """The end of a snapshot that this node's own state machine could not load; followers could not
-    load it either."""
+    """The last index of a snapshot that this node's state machine could not load at startup.
+    Followers could not load it either, so the core asks for a new one.
+    """
     effects: list[TakeSnapshot | Compact] = field(default_factory=list)
 
     def take(self) -> list[TakeSnapshot | Compact]:
-        """What the driver has to do."""
+        """Return and clear the pending `TakeSnapshot` and `Compact` effects."""
         effects, self.effects = self.effects, []
         return effects
 
 
 class Node:
-    """Invariants: `leading` is there exactly in role LEADER; terms never fall; at most one vote
-    and one leader per term."""
+    """The complete protocol state of one node.
+
+    Invariants: `leader_state` is set exactly when the role is LEADER; the term never decreases;
+    each term has at most one vote of this node and at most one leader.
+    """
 
     __slots__ = (
         "_state_dirty",
         "acknowledged",
-        "applying",
+        "apply_state",
         "clock",
         "compaction",
         "config",
@@ -74,7 +78,7 @@ class Node:
         "heard_leader_ms",
         "installing",
         "leader",
-        "leading",
+        "leader_state",
         "log",
         "node_id",
         "now_ms",
@@ -89,7 +93,7 @@ class Node:
         "resend_due_ms",
         "rng",
         "role",
-        "stood_back",
+        "skipped_elections",
         "transfer_election",
         "voted_for",
         "votes",
@@ -114,9 +118,9 @@ class Node:
         self.log = log
         self.rng = rng
         self.now_ms = now_ms
-        self.applying = Applying(applied_index)
-        self.compaction = Compaction()
-        self.installing: Installing | None = None
+        self.apply_state = ApplyState(applied_index)
+        self.compaction = CompactionState()
+        self.installing: SnapshotInstall | None = None
         self.outbox = Outbox()
         self.reads = PendingReads.of(rng)
         self.clock = ClusterClock(log.last_time_ms(), now_ms)
@@ -126,34 +130,41 @@ class Node:
         self._state_dirty = False
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
-        self.leading: Leading | None = None
+        self.leader_state: LeaderState | None = None
         self.heard_leader_ms: int | None = None
-        """When the leader of the present term was last heard."""
+        """The time at which this node last heard from the leader of the current term."""
         self.promised_to: NodeId | None = None
         self.promised_until_ms = now_ms
-        """Until then this node votes for no other node than `promised_to`, if leases are in use."""
+        """If lease reads are on, this node votes for no node but `promised_to` until this time."""
         if config.lease_reads and hard_state.current_term:
-            # All promises from before a restart end by then.
+            # The node has forgotten what it promised before the restart. Any such promise expires
+            # within one election timeout.
             self.promised_until_ms += config.election_timeout_ms
         self.acknowledged = (0, 0, 0)
-        """Term, session and match index of the last success reported to a leader."""
+        """The term, session and match index of the last acknowledgement sent to a leader."""
         self.removed = False
-        """A member has told this node that it was removed."""
+        """Whether a member has told this node that it was removed."""
         self.votes: dict[NodeId, bool] = {}
-        """By voter, so that each answer counts once."""
+        """The responses to this node's current campaign, keyed by voter so that each counts once.
+        """
         self.transfer_election = False
         self.resend_due_ms: int | None = None
         self.election_due_ms: int | None = None
         self.priority_delay_ms = 0
-        """How much longer it waits before an election, so that others can campaign first."""
-        self.stood_back = 0
-        """Elections that a node of priority 0 has skipped since there was last a leader."""
+        """The time added to the election timeout, so that voters of higher priority campaign first.
+        """
+        self.skipped_elections = 0
+        """How many elections this node has skipped, because its priority is 0, since it last had a
+        leader.
+        """
         self.offers: dict[NodeId, tuple[int, int]] = {}
-        """How often this node offered leadership to that voter since the voter last led, up to a
-        limit, and when it last did.  A failed transfer may end the term, so a new term does not
-        reset this."""
+        """For each voter, how often (up to a limit) and when this node last offered it leadership
+        since that voter last led. A failed transfer may end the term, so a new term does not reset
+        this.
+        """
         self.postponed = False
-        """The election was delayed once already because this node had been suspended."""
+        """Whether the election has already been postponed once because this process was suspended.
+        """
 
     @property
     def membership(self) -> Membership:
@@ -161,20 +172,22 @@ class Node:
 
     @property
     def promotable(self) -> bool:
-        """Whether this node may campaign: only voters do.
+        """Whether this node may campaign, which only voters that store data may do.
 
         "A server that is not part of its own latest configuration should still start new elections,
-        as it might still be needed until the C_new entry is committed" (thesis §4.2.2): its log may
-        be the longest, so that no other node can win.  Its own vote does not count then.
+        as it might still be needed until the C_new entry is committed" (thesis §4.2.2). Its log may
+        be the longest, so that no other node can win. Its own vote does not count then.
 
-        A node does not campaign while it installs a snapshot: it could not apply or send entries.
+        A node does not campaign while it installs a snapshot, since it could neither apply nor send
+        entries.
         """
         if self.installing is not None:
             return False
         if self.removed or self.config.witness or self.node_id in self.membership.witnesses:
             return False
         if self.node_id in self.membership.voters:
-            # The usual case, checked for every message of a leader, since each resets the timer.
+            # This is the usual case. It must be fast, as each message from a leader resets the
+            # timer.
             return True
         return any(
             quorum.is_voter(membership, self.node_id)
@@ -183,11 +196,13 @@ class Node:
 
     @property
     def other_voters(self) -> list[NodeId]:
-        """In the order of their names: the order of a set would differ between runs."""
+        """The other voters, sorted because a set's order would differ between runs."""
         return sorted(quorum.voters(self.membership) - {self.node_id})
 
     def reset_election_timer(self) -> None:
-        """Draw a new timeout (paper §5.2: randomized, so that split votes are rare)."""
+        """Restart the election timer with a random timeout, which makes split votes rare (paper
+        §5.2).
+        """
         self.postponed = False
         self.election_due_ms = None
         if self.promotable:
@@ -196,10 +211,11 @@ class Node:
             self.election_due_ms = self.now_ms + timeout_ms + self.priority_delay_ms
 
     def become_follower(self, term: int, leader: NodeId | None) -> None:
-        """Follow, in this term or a later one.
+        """Become a follower in `term`, which is the current term or a later one.
 
         "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to
-        follower" (paper, Figure 2).  The election timer runs on, unless there was none.
+        follower" (paper, Figure 2). A running election timer is not reset. A former leader has
+        none, and starts one.
         """
         if term < self.current_term:
             raise InvariantViolation(f"term {self.current_term} cannot fall to {term}")
@@ -209,9 +225,9 @@ class Node:
         if leader is not None and self.leader not in (None, leader):
             raise InvariantViolation(f"{self.leader} and {leader} both lead in term {term}")
         if self.role is Role.LEADER:
-            self.leading = None
+            self.leader_state = None
             self.leader = None
-            self.stood_back = 0
+            self.skipped_elections = 0
             self.reset_election_timer()
         self.role = Role.FOLLOWER
         self.leader = leader if leader is not None else self.leader
@@ -219,23 +235,25 @@ class Node:
         self.resend_due_ms = None
 
     def follow(self, term: int, leader: NodeId) -> None:
-        """The legitimate leader of this term has spoken."""
+        """Record a message from the leader of `term`: follow that leader and reset the election
+        timer.
+        """
         if self.role is Role.LEADER and term == self.current_term:
             raise InvariantViolation(f"{self.node_id} and {leader} both lead in term {term}")
         if self.role is not Role.FOLLOWER or term != self.current_term or leader != self.leader:
             self.become_follower(term, leader)
             self.offers.pop(leader, None)
         self.heard_leader_ms = self.now_ms
-        self.stood_back = 0
+        self.skipped_elections = 0
         self.promised_to = leader
         self.promised_until_ms = self.now_ms + self.config.election_timeout_ms
         self.reset_election_timer()
 
     def answers_present_term(self, term: int) -> bool:
-        """Whether an answer of this term still matters.
+        """Return whether a response with this term belongs to the current term.
 
-        A later term makes this node a follower.  Answers to questions of an earlier term or role
-        are dropped.
+        A later term also makes this node a follower. The caller drops the response if this returns
+        False.
         """
         if term > self.current_term:
             self.become_follower(term, None)
@@ -243,28 +261,29 @@ class Node:
         return term == self.current_term
 
     def set_hard_state(self, term: int, voted_for: NodeId | None) -> None:
-        """Change term or vote; it is written with the next `Persist`."""
+        """Set the term and the vote, which the next `Persist` will write."""
         self.current_term = term
         self.voted_for = voted_for
         self._state_dirty = True
 
     @property
     def state_durable(self) -> bool:
-        """Whether the present term and vote are on disk."""
+        """Whether the current term and vote are on disk."""
         return not self._state_dirty and not self.log.writes.after_state
 
     def append(self, kind: EntryKind, data: bytes) -> int:
-        """As a leader: add an entry of this term to the log; its index."""
+        """Append an entry of the current term to this leader's log, and return its index."""
         index = self.log.last_index + 1
         time_ms = self.clock.read(self.now_ms)
         self.log.append(Entry(index, self.current_term, kind, time_ms, data))
         return index
 
     def take_writes(self) -> list[Persist | InstallSnapshot]:
-        """Everything that has no write yet, in the order of the tickets.
+        """Return the effects that write all changes since the last call, in the order of their
+        tickets.
 
-        Term and vote are written with or before the entries, and before a snapshot, so that a log
-        never holds an entry of a term that the node does not know.
+        Term and vote are written with or before the entries, and before a snapshot, so that the log
+        on disk never has a term later than the hard state's.
         """
         effects: list[Persist | InstallSnapshot] = []
         installing = self.installing
@@ -287,7 +306,7 @@ class Node:
         if changed or has_members:
             state = HardState(self.current_term, self.voted_for, log.commit_index)
         self._state_dirty = False
-        # The entries are the last of the log; a write without entries makes none durable.
+        # A write makes the log durable up to its last entry. A write without entries adds nothing.
         last_index = entries[-1].index if entries else 0
         ticket = self.log.writes.issue(last_index, with_state=changed, now_ms=self.now_ms)
         return Persist(state, entries, ticket)

@@ -1,4 +1,4 @@
-"""Outgoing messages, each held until what it reports is durable."""
+"""Outgoing messages, each of which must wait until the state that it reports is durable."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ class Outbox:
         self._acknowledgement: tuple[NodeId, AppendEntriesResponse] | None = None
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Every message reports the sender's term, so none leaves before that is durable."""
+        """Queue a message. It waits until the term and vote are durable, since every message
+        reports the term.
+        """
         self._waiting.append((to, message, False))
 
     def acknowledge(self, to: NodeId, message: AppendEntriesResponse) -> None:
-        """A follower's success, which reports its log as well.
+        """Queue a follower's acknowledgement, which waits until its entries are durable as well.
 
-        In one stream, only the one with the highest index is sent: it includes the others.
+        Of consecutive acknowledgements in one session, only the one with the highest index is sent,
+        since it implies the others.
         """
         if self._acknowledgement is not None:
             earlier_to, earlier = self._acknowledgement
@@ -35,7 +38,10 @@ class Outbox:
         self._acknowledgement = (to, message)
 
     def take(self, writes: Writes) -> list[Send]:
-        """Everything collected.  Called once the writes that it depends on have their tickets."""
+        """Return the queued messages as `Send` effects, and clear the queue.
+
+        Call this after the writes that the messages depend on have received their tickets.
+        """
         if self._acknowledgement is not None:
             self._waiting.append((*self._acknowledgement, True))
             self._acknowledgement = None
@@ -43,8 +49,8 @@ class Outbox:
             return []
         after_state, after_all = writes.after_state, writes.after_all
         sends = [
-            Send(to, message, after_all if tells_of_log else after_state)
-            for to, message, tells_of_log in self._waiting
+            Send(to, message, after_all if acknowledges_entries else after_state)
+            for to, message, acknowledges_entries in self._waiting
         ]
         self._waiting = []
         return sends

@@ -1,9 +1,9 @@
-"""What a leader knows of one follower, and how much it may send to it.
+"""A leader's record of one follower's log, and the flow control for that follower.
 
-In PROBE the leader does not know where the logs agree, and finds out with one message at a time.
-In REPLICATE it sends without waiting for answers ("pipelining", thesis §10.2.1), limited by count
-and bytes, and returns to PROBE when the follower refuses.  In SNAPSHOT the driver sends the state
-(paper §7), and the leader sends no entries.
+In state PROBE the leader does not know where the logs agree, and finds out with one message at a
+time. In REPLICATE it sends without waiting for responses ("pipelining", thesis §10.2.1), within
+limits on messages and bytes, and returns to PROBE if the follower rejects a message. In SNAPSHOT
+the driver sends a snapshot (paper §7), and the leader sends no entries.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class ProgressState(Enum):
 
 
 class Progress:
-    """Invariant: 0 <= match_index < next_index."""
+    """The leader's replication state for one follower. Invariant: 0 <= match_index < next_index."""
 
     __slots__ = (
         "_inflight",
@@ -53,39 +53,50 @@ class Progress:
 
     def __init__(self, next_index: int, session: int) -> None:
         self.match_index = 0
-        """The follower's log equals the leader's and is durable up to here."""
+        """The last index up to which the follower's log is durable and equals the leader's."""
         self.next_index = next_index
         self.state = ProgressState.PROBE
         self.session = session
-        """Part of every message; a refusal counts only if it has the present number."""
+        """The session number that the leader puts in each AppendEntries. The leader ignores
+        rejections that carry another number.
+        """
         self.first_session = session
-        """Acknowledgements with lower numbers are from an earlier incarnation of the follower."""
+        """The first session of this record. Responses with a lower number come from an earlier
+        incarnation of the follower.
+        """
         self.probe_sent = False
         self.check_due = False
-        """Ask with an empty message whether earlier messages have arrived."""
+        """Whether the leader should send an empty AppendEntries to learn if earlier ones arrived.
+        """
         self.silent_heartbeats = 0
-        """Heartbeats answered since the last answer to an append, while an answer is due."""
+        """How many heartbeats the follower has answered while a response to an AppendEntries is
+        outstanding.
+        """
         self.commit_sent = 0
-        """The commit index that the follower has been told, if all arrived."""
+        """The commit index that the follower knows, provided that no message was lost."""
         self.came_late = False
-        """The entries of its last answer were committed without it."""
+        """Whether the follower's last acknowledgement came after its entries were already
+        committed.
+        """
         self.gather_until_ms = 0
-        """The end of the interval that began when it last got all news (`gathering`)."""
+        """The end of the follower's current batching interval (see `protocol.gathering`)."""
         self.hurry_until_ms = 0
         self.answered_sequence = 0
-        """The newest heartbeat that it has answered."""
+        """The number of the newest heartbeat that the follower has answered."""
         self.priority = 0
-        """`Config.priority` of the follower, once it has told."""
+        """The follower's `Config.priority`, or 0 until a heartbeat response has reported it."""
         self.contact_ms: int | None = None
-        """When the newest heartbeat that it has answered was sent."""
+        """The time at which the leader sent the newest heartbeat that the follower has answered."""
         self.heard_ms: int | None = None
-        """When anything came from it."""
+        """The time at which the follower's last response arrived."""
         self.snapshot_index = 0
-        """The last index of the snapshot that was sent last."""
+        """The last index covered by the latest snapshot sent to the follower."""
         self.snapshot_due_ms = 0
-        """No snapshot before this: the last one could not be sent."""
+        """The earliest time at which the leader sends a snapshot again after a failed transfer."""
         self.round_target = 0
-        """A round ends when the follower holds what the log held at its beginning; 0: none."""
+        """The index that the follower must reach to finish its catch-up round, which is the log's
+        last index when the round began. It is 0 if no round is under way.
+        """
         self.round_since_ms = 0
         self._last_round_short = False
         self._inflight: deque[tuple[int, int]] = deque()
@@ -93,22 +104,22 @@ class Progress:
 
     @property
     def inflight(self) -> int:
-        """Messages with entries on their way, as far as is known."""
+        """The number of messages with entries that the follower has not yet acknowledged."""
         return len(self._inflight)
 
     @property
     def inflight_bytes(self) -> int:
-        """And their bytes."""
+        """The size of the entries that the follower was sent and has not yet acknowledged."""
         return self._inflight_bytes
 
     @property
     def awaits_snapshot(self) -> bool:
-        """A snapshot is on its way, or has arrived and is not acknowledged yet."""
+        """Whether the follower has been sent a snapshot that it has not yet acknowledged."""
         sent = self.match_index < self.snapshot_index == self.next_index - 1
         return sent and self.state is not ProgressState.REPLICATE
 
     def may_send(self, config: Config) -> bool:
-        """Whether another message with entries may go."""
+        """Return whether flow control allows another message with entries."""
         if self.state is not ProgressState.REPLICATE:
             return self.state is ProgressState.PROBE and not self.probe_sent
         if not self._inflight:
@@ -119,7 +130,7 @@ class Progress:
         )
 
     def sent(self, last_index: int, size_bytes: int) -> None:
-        """Entries up to `last_index` have been sent."""
+        """Record that the leader has sent the entries up to `last_index`."""
         if self.state is ProgressState.PROBE:
             self.probe_sent = True
         else:
@@ -127,19 +138,21 @@ class Progress:
             self._inflight.append((last_index, size_bytes))
             self._inflight_bytes += size_bytes
 
-    def may_be_told(self, commit_index: int) -> bool:
-        """Whether a message with only the commit index would be news.
+    def needs_commit_index(self, commit_index: int) -> bool:
+        """Return whether an empty AppendEntries would raise the follower's commit index.
 
-        Only for entries that were sent, and not while probing; the next entries bring it anyway.
+        The commit index counts only up to the last entry sent. While probing, the leader sends no
+        such message, since the next entries carry the commit index anyway.
         """
         commit_index = min(commit_index, self.next_index - 1)
         return self.state is ProgressState.REPLICATE and commit_index > self.commit_sent
 
     def acknowledged(self, match_index: int, first_index: int = 1) -> bool:
-        """The follower holds everything up to `match_index`; returns whether that is news.
+        """Record that the follower holds the log up to `match_index`, and return whether that is an
+        advance.
 
-        This ends the transfer of a snapshot as soon as entries can follow, even if the snapshot was
-        not the reason and no report has come.
+        The state SNAPSHOT ends as soon as the leader's log can continue from `match_index`, even if
+        the follower got there without the snapshot and the driver has not reported the transfer.
         """
         self.silent_heartbeats = 0
         self.probe_sent = False
@@ -157,11 +170,12 @@ class Progress:
         return news
 
     def round(self, last_index: int, now_ms: int, config: Config) -> None:
-        """Bring a learner up to date in rounds, each with what was written during the last one.
+        """Finish the follower's catch-up round if it has reached the target, and start the next.
 
-        "If the last round lasts less than an election timeout, then the leader adds the server to
-        the cluster, under the assumption that there are not enough unreplicated entries to create a
-        significant availability gap" (thesis §4.2.1).
+        Each round replicates what was appended during the previous one. "If the last round lasts
+        less than an election timeout, then the leader adds the server to the cluster, under the
+        assumption that there are not enough unreplicated entries to create a significant
+        availability gap" (thesis §4.2.1).
         """
         if self.round_target and self.match_index >= self.round_target:
             short = now_ms - self.round_since_ms < config.election_timeout_ms
@@ -172,25 +186,34 @@ class Progress:
             self.round_target, self.round_since_ms = last_index, now_ms
 
     def in_contact(self, now_ms: int, config: Config) -> bool:
-        """Whether it has answered a heartbeat of the last election timeout."""
+        """Return whether the follower has answered a heartbeat sent within the last election
+        timeout.
+        """
         since_ms = now_ms - config.election_timeout_ms
         return self.contact_ms is not None and self.contact_ms > since_ms
 
     def caught_up(self, now_ms: int, config: Config) -> bool:
-        """Whether the follower answers, its last round was short, and the present one is so far."""
+        """Return whether the follower is close enough to the leader to become a voter or the
+        leader.
+
+        It must have responded recently and not be receiving a snapshot. Its last catch-up round,
+        and the current one so far, must each have taken less than an election timeout.
+        """
         heard = self.heard_ms is not None and now_ms - self.heard_ms < config.election_timeout_ms
         present = not self.round_target or now_ms - self.round_since_ms < config.election_timeout_ms
         arriving = self.state is ProgressState.SNAPSHOT
         return heard and self._last_round_short and present and not arriving
 
     def refused(self, rejected_index: int) -> bool:
-        """Whether a refusal of this session says something new about where the logs agree."""
+        """Return whether a rejection in the current session tells the leader anything new about the
+        follower's log.
+        """
         if rejected_index <= self.match_index or self.state is ProgressState.SNAPSHOT:
             return False
         return self.state is ProgressState.REPLICATE or rejected_index == self.next_index - 1
 
     def probe(self, next_index: int, session: int) -> None:
-        """Start again from `next_index`; messages on their way no longer count."""
+        """Enter PROBE at `next_index` with a new session, and forget the messages in flight."""
         self.state = ProgressState.PROBE
         self.next_index = max(next_index, self.match_index + 1)
         self.session = session
@@ -201,17 +224,17 @@ class Progress:
         self._inflight_bytes = 0
 
     def send_snapshot(self, index: int, session: int) -> None:
-        """The state up to `index` is sent instead of entries."""
+        """Enter SNAPSHOT, because the follower is being sent a snapshot up to `index`."""
         self.probe(index + 1, session)
         self.state = ProgressState.SNAPSHOT
         self.snapshot_index = index
 
     def heartbeat_answered(self) -> None:
-        """The follower answers heartbeats.  If it does not answer appends, ask about them.
+        """Count a heartbeat response, and set `check_due` if entries seem to have been lost.
 
-        Otherwise a window full of lost messages would stay full, and a lost probe would be the
-        last.  The first answer proves nothing: the entries may still be on their way or being
-        written.
+        Without that check, lost messages would fill the in-flight window permanently, and a lost
+        probe would never be repeated. The check waits for a second response, since at the first the
+        entries may still be in transit or being written.
         """
         waits = self.probe_sent or self.match_index != self.next_index - 1
         if not waits or self.state is ProgressState.SNAPSHOT:

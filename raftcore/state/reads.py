@@ -1,4 +1,4 @@
-"""Reads without an outcome yet (thesis §6.4)."""
+"""The state of linearizable reads that are neither ready nor refused yet (thesis §6.4)."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from raftcore.types import NodeId
 
 
 @dataclass(slots=True)
-class Round:
-    """Reads that a quorum's answers to heartbeat `sequence`, or to a later one, will confirm."""
+class ReadRound:
+    """A batch of reads, which is confirmed when a quorum answers heartbeat `sequence` or a later
+    one.
+    """
 
     sequence: int
     index: int
@@ -22,8 +24,10 @@ class Round:
 
 
 @dataclass(slots=True)
-class Asked:
-    """This node's question to the leader; the next one waits for its answer."""
+class ReadIndexRequest:
+    """A `ReadIndex` request that this node has sent to the leader. Only one is outstanding at a
+    time.
+    """
 
     leader: NodeId
     term: int
@@ -34,8 +38,8 @@ class Asked:
 
 
 @dataclass(slots=True)
-class Confirmed:
-    """Reads whose index is known, until it has been applied."""
+class ConfirmedReads:
+    """Reads whose read index is known, and which wait for the state machine to apply that index."""
 
     index: int
     reads: list[int]
@@ -44,26 +48,30 @@ class Confirmed:
 
 @dataclass(slots=True)
 class PendingReads:
-    """Every read without an outcome; at most `Config.reads_max` of this node, and one question of
-    each other member."""
+    """All pending reads: at most `Config.reads_max` that began on this node and, on a leader, the
+    `ReadIndex` requests of other members.
+    """
 
     next_request: int
-    """Begins at a random number: an answer to an earlier incarnation of this node, whose index may
-    be too old, must not match a question of this one."""
+    """The number for the next `ReadIndex` request. It starts at a random value, so that a response
+    from before a restart, whose index may be too old, cannot match a new request.
+    """
     last_id: int = 0
     pending: int = 0
-    """This node's own reads without an outcome."""
+    """The number of reads begun on this node that are neither ready nor refused yet."""
     waiting: list[int] = field(default_factory=list)
-    """Those that no round and no question covers yet."""
+    """The ids of local reads that are not yet part of a heartbeat round or a `ReadIndex` request.
+    """
     forwarded: dict[NodeId, int] = field(default_factory=dict)
-    """On a leader: other members' questions that no round covers yet.  A newer question of the same
-    member replaces the older, which that member has given up."""
-    rounds: deque[Round] = field(default_factory=deque)
+    """On a leader, each member's `ReadIndex` request that is not yet part of a heartbeat round. A
+    member's newer request replaces its older one, which that member has abandoned.
+    """
+    rounds: deque[ReadRound] = field(default_factory=deque)
     served_term: int = 0
-    """The term of `forwarded` and `rounds`."""
-    asked: Asked | None = None
-    confirmed: deque[Confirmed] = field(default_factory=deque)
-    """In the order of their indexes."""
+    """The term to which `forwarded` and `rounds` belong."""
+    asked: ReadIndexRequest | None = None
+    confirmed: deque[ConfirmedReads] = field(default_factory=deque)
+    """The reads that wait for their index to be applied, in index order."""
     refused: list[ReadRefused] = field(default_factory=list)
 
     @classmethod
@@ -72,16 +80,16 @@ class PendingReads:
 
     @property
     def active(self) -> bool:
-        """Whether there is anything to do for a read."""
+        """Whether any local or forwarded read is pending."""
         return bool(self.pending or self.forwarded or self.rounds)
 
     def refuse(self, reads: list[int], reason: ReadRefusal) -> None:
-        """The outcome of these."""
+        """Queue a `ReadRefused` effect for each of these read ids."""
         self.refused += [ReadRefused(read_id, reason) for read_id in reads]
         self.pending -= len(reads)
 
     def take(self, applied_index: int) -> list[ReadReady | ReadRefused]:
-        """The outcomes since the last call."""
+        """Return effects for the reads that were refused or became ready since the last call."""
         if not (self.refused or self.confirmed):
             return []
         outcomes: list[ReadReady | ReadRefused] = [*self.refused]
@@ -91,6 +99,3 @@ class PendingReads:
             outcomes += [ReadReady(read_id, done.index) for read_id in done.reads]
             self.pending -= len(done.reads)
         return outcomes
-
-
-Reads = PendingReads  # Its name in earlier releases.

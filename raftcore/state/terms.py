@@ -1,7 +1,7 @@
-"""Which term each index belongs to.
+"""Maps log indexes to terms.
 
-Terms never decrease along a log (Log Matching, paper §5.3), so a log of millions of entries is a
-few dozen runs of equal terms: small enough to keep, and quick to search by index or by term.
+Terms never decrease along a log (Log Matching, paper §5.3), so millions of entries form only a few
+dozen runs of equal terms. These fit in memory and are quick to search by index or by term.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class TermRuns:
     __slots__ = ("_starts", "_terms")
 
     def __init__(self) -> None:
-        # Both rise strictly.
+        # Both lists are strictly increasing.
         self._starts: list[int] = []
         self._terms: list[int] = []
 
@@ -30,7 +30,7 @@ class TermRuns:
         index, last = reader.first_index, reader.last_index
         snapshot = reader.snapshot
         if snapshot is not None and snapshot.index == index - 1:
-            # The first entry is checked against this one, which is gone (paper §7).
+            # The consistency check for the first entry needs the snapshot's term (paper §7).
             runs.begin(snapshot.index, snapshot.term)
         while index <= last:
             term = reader.term(index)
@@ -45,34 +45,36 @@ class TermRuns:
         return self._terms[-1] if self._terms else 0
 
     def begin(self, index: int, term: int) -> None:
-        """From `index` on it is `term`."""
+        """Start a run of `term` at `index`."""
         self._starts.append(index)
         self._terms.append(term)
 
     def truncate(self, first: int) -> None:
-        """Forget all from `first` on."""
+        """Drop the runs that start at index `first` or later."""
         while self._starts and self._starts[-1] >= first:
             self._starts.pop()
             self._terms.pop()
 
     def compact(self, through: int) -> None:
-        """Forget all before `through`, whose own term stays known; it is in the log."""
+        """Drop the terms before index `through`, which must be in the log. Its own term stays
+        known.
+        """
         run = bisect_right(self._starts, through) - 1
         del self._starts[:run]
         del self._terms[:run]
         self._starts[0] = through
 
     def term(self, index: int) -> int:
-        """The term at `index`, which is in the log; 0 before it."""
+        """Return the term at `index`, or 0 if `index` is before the first run."""
         if self._starts and index >= self._starts[-1]:
             return self._terms[-1]
         run = bisect_right(self._starts, index)
         return self._terms[run - 1] if run else 0
 
     def last_at_most(self, index: int, term: int) -> int:
-        """The greatest index up to `index` whose term is at most `term`.
+        """Return the greatest index up to `index` whose term is at most `term`.
 
-        The one before the log if there is none.
+        If there is none, the result is an index before the first run.
         """
         run = bisect_right(self._terms, term)
         if run == len(self._terms):

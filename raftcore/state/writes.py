@@ -1,9 +1,9 @@
-"""Writes that the core has requested, and those that the disk has confirmed.
+"""Tracks the disk writes that the core has requested and the driver has not yet confirmed.
 
-A write counts once it is durable, and only for what was written.  So each write remembers the last
-entry that it makes durable.  If entries are replaced during the write, they no longer belong to it.
-Its confirmation then says nothing about them, even if an equal entry has returned since: the three
-writes may reach the disk at different times.
+Each write remembers the last index that it makes durable. If entries are truncated while the write
+is pending, that index is lowered. The write's confirmation then says nothing about those indexes,
+even if the same entries have been appended again since: the first write, the replacement and the
+second write may reach the disk at different times.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from raftcore.errors import InvariantViolation
 class _Write:
     ticket: int
     last_index: int
-    """Entries up to here are durable with it."""
+    """The last index that is durable once this write is confirmed."""
     issued_ms: int
 
 
 class Writes:
-    """Tickets of `Persist` effects, in order."""
+    """Numbers the writes with consecutive tickets, and tracks which of them are still pending."""
 
     __slots__ = ("_confirmed", "_pending", "_state_ticket", "last_ticket")
 
@@ -31,12 +31,14 @@ class Writes:
         self.last_ticket = 0
         self._confirmed = 0
         self._state_ticket = 0
-        # The driver limits this by what it has not confirmed; the leader refuses proposals long
-        # before.
+        # This queue has no limit of its own. A leader refuses proposals long before it grows large.
         self._pending: deque[_Write] = deque()
 
     def issue(self, last_index: int, *, with_state: bool, now_ms: int) -> int:
-        """A ticket for a write of entries up to `last_index`, with the hard state or without."""
+        """Return a ticket for a write of the entries up to `last_index`.
+
+        `with_state` says whether the write also changes the term or the vote.
+        """
         self.last_ticket += 1
         if with_state:
             self._state_ticket = self.last_ticket
@@ -44,12 +46,16 @@ class Writes:
         return self.last_ticket
 
     def clip(self, first: int) -> None:
-        """Entries from `first` on were replaced: no write under way makes them durable."""
+        """Record that the log was truncated from `first` on, so no pending write covers those
+        indexes.
+        """
         for write in self._pending:
             write.last_index = min(write.last_index, first - 1)
 
     def confirm(self, ticket: int) -> int:
-        """This ticket and all before it are durable; the last index that is so by them, or 0."""
+        """Mark the writes up to `ticket` as durable, and return the last index that they cover, or
+        0.
+        """
         if ticket > self.last_ticket:
             raise InvariantViolation(f"ticket {ticket} was never handed out")
         last_index = 0
@@ -60,15 +66,15 @@ class Writes:
 
     @property
     def after_state(self) -> int:
-        """The ticket to wait for before any message that reports the hard state; 0: none."""
+        """The ticket that a message must wait for if it reports term or vote, or 0 for no wait."""
         return self._state_ticket if self._state_ticket > self._confirmed else 0
 
     @property
     def after_all(self) -> int:
-        """The ticket to wait for before any message that reports the end of the log; 0: none."""
+        """The ticket that a message must wait for if it acknowledges entries, or 0 for no wait."""
         return self.last_ticket if self.last_ticket > self._confirmed else 0
 
     @property
     def waiting_since_ms(self) -> int | None:
-        """When the oldest unanswered write was handed out."""
+        """The time at which the oldest pending write was issued, or None if no write is pending."""
         return self._pending[0].issued_ms if self._pending else None

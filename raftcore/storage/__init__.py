@@ -1,18 +1,19 @@
-"""The durable log and the snapshots, on disk and in memory.
+"""Stores for the log and for snapshots, on disk and in memory.
 
-protocol           what core and driver need of a log, and which threads may use it
-wal                the log on disk: write, read, compact, reset
-  log_index        which frame holds which entry
-  segment_folder   the files: names, the next one, the lock
-  segment, record  the format of files and frames, and of a frame's content
-  contents         what a start needs to know of a full segment
+protocol           the interfaces of a log store, and their threading rules
+wal                the log on disk: append, read, compact and reset
+  log_index        finds the frame on disk that holds an entry
+  segment_folder   names, creates and removes segment files, and locks their folder
+  segment, record  the format of segment files and their frames, and of a frame's payload
+  contents         a summary of each full segment, which speeds up startup
   log_base         the small file that says where a compacted log begins
-  recovery         at a start: read the files, detect damage
-snapshots          the interface of a snapshot store, one in memory, and where a start begins
-disk_snapshots     a snapshot store on disk
+  recovery         reads the log at startup, and detects damage
 memory             the log in memory
-entry_runs         checks of runs of entries, for both logs
-disk, errors       file operations, which tests replace; their errors
+entry_runs         argument checks that both logs share
+snapshots          the interface of a snapshot store, a store in memory, and `starting_point`
+disk_snapshots     the snapshot store on disk
+disk               file operations, which tests replace
+errors             the stores' exceptions
 """
 
 from raftcore.storage.disk_snapshots import DiskSnapshots

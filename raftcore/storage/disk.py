@@ -1,6 +1,6 @@
-"""The file operations of the log.
+"""The file operations that the log and the snapshot store use.
 
-Tests replace them by a disk that loses unsynced writes, fills up or fails.
+Tests substitute a disk that loses unsynced writes, fills up or fails.
 """
 
 from __future__ import annotations
@@ -13,25 +13,27 @@ from pathlib import Path
 
 try:
     import fcntl
-except ImportError:  # Windows: there the node's own lock must do.
+except ImportError:  # Windows has no flock, so the driver must lock the folder itself.
     fcntl = None  # type: ignore[assignment]
 
 _ZEROS = bytes(1 << 20)
 
 
 class Disk:
-    """Files of the operating system."""
+    """File operations on the real file system."""
 
     def open(self, path: Path) -> io.FileIO:
         """Open an existing file for writing in place."""
         return io.FileIO(path, "r+")
 
     def noise(self, length: int) -> bytes:
-        """Random bytes that no other program can predict."""
+        """Return random bytes that no other program can predict."""
         return os.urandom(length)
 
     def read(self, path: Path, offset: int = 0, length: int = -1) -> bytes:
-        """Read by name, so that readers share no file position with the writer."""
+        """Read from a file that is opened for this call, so that readers share no file position
+        with the writer.
+        """
         with io.FileIO(path, "r") as file:
             file.seek(offset)
             if length < 0:
@@ -69,11 +71,11 @@ class Disk:
             os.close(handle)
 
     def make_folder(self, folder: Path) -> None:
-        """Make a folder and its missing parents, with durable names.
+        """Create a folder and its missing parents, and make their directory entries durable.
 
-        This also covers an existing folder: the process that made it may have been killed before
-        its name was durable.  Each folder is made only when its parent's name is durable, so one
-        check is enough.
+        An existing folder is synced too, since the process that created it may have been killed
+        before its sync. Its ancestors need no sync, because a folder is only created once its
+        parent is durable.
         """
         if folder.is_dir():
             # If the parent folder cannot be read, another user has most likely made this one.
@@ -85,10 +87,10 @@ class Disk:
         self.sync_folder(folder.parent)
 
     def create(self, path: Path, size: int) -> None:
-        """Make a durable file of `size` zeros.
+        """Create a durable file of `size` zeros, which appears under its name only when complete.
 
-        It really writes the zeros: a sync is cheapest for a file whose blocks and size do not
-        change.  The name appears once the content is complete.
+        The zeros are really written, since later syncs are cheapest if the file's blocks and size
+        do not change.
         """
         unfinished = path.with_suffix(".unfinished")
         try:
@@ -103,7 +105,7 @@ class Disk:
         self.sync_folder(path.parent)
 
     def put(self, path: Path, content: bytes) -> None:
-        """Make a file with this content; its name is durable once the folder was synced."""
+        """Write and sync a file with this content. Its name is durable only after `sync_folder`."""
         try:
             with io.FileIO(path, "w") as file:
                 self.write(file, content, 0)
@@ -113,18 +115,18 @@ class Disk:
             raise
 
     def settle(self, file: io.FileIO) -> None:
-        """Make a file that has grown durable."""
+        """Sync a file together with its metadata, as is needed after the file has grown."""
         if sys.platform == "darwin":
             self.sync(file)
         else:
             os.fsync(file.fileno())
 
     def rename(self, path: Path, to: Path) -> None:
-        """Give a file a name, in place of the one that has it; durable with the folder's sync."""
+        """Rename a file, replacing any file at `to`. The change is durable after `sync_folder`."""
         path.replace(to)
 
     def remove(self, path: Path) -> None:
-        """Remove a file if it is there; durable once the folder was synced."""
+        """Remove a file if it exists. The removal is durable after `sync_folder`."""
         path.unlink(missing_ok=True)
 
     def extend(self, path: Path, size: int) -> None:
@@ -136,7 +138,7 @@ class Disk:
             os.fsync(file.fileno())
 
     def lock(self, file: io.FileIO) -> bool:
-        """Lock the file for this process; false if another one has locked it."""
+        """Lock the file for this process, or return False if another process holds the lock."""
         if fcntl is None:
             return True
         try:

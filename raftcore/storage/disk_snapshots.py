@@ -1,12 +1,14 @@
-"""Snapshots on disk: a file each, the content first, and at the end what it is.
+"""A snapshot store on disk, with one file per snapshot.
 
-    file = content | end (a `SnapshotEnd`) | magic, version, length of the end, crc of all these
+    file = content | trailer (a `SnapshotEnd`) | magic, version, trailer length, trailer CRC
 
-It is written under another name, settled, renamed, and the folder synced: so a name stands for a
-whole snapshot, and what a crash leaves of others is removed at the next start.  The content stands
-alone at the front, so that a file that a state machine made can become a snapshot without copying.
+A snapshot is written under a temporary name, synced and renamed, and then the folder is synced. So
+a file with a final name is always complete, and the next startup removes the temporary files that a
+crash left. The metadata comes last, so that a file written by a state machine can become a snapshot
+without being copied.
 
-A folder belongs to one process.  It may stand beside the log, whose lock then guards both.
+Only one process may use a folder. The store takes no lock itself; if its folder is next to the
+log's, the log's lock protects both.
 """
 
 from __future__ import annotations
@@ -59,30 +61,33 @@ class DiskSnapshots:
     def __init__(
         self, folder: str | os.PathLike[str], *, keep: int = KEEP, disk: Disk | None = None
     ) -> None:
-        """Open the store in `folder`, or begin one; raises `SnapshotFailed`."""
+        """Open or create the store in `folder`. Raise `SnapshotFailed` if that fails."""
         self.folder = folder = Path(folder)
         self._keep = check_keep(keep)
         self._disk = Disk() if disk is None else disk
         self._committing = threading.Lock()
-        """So that what is known of a name and what stands there are the same."""
+        """The lock that serializes commits, so that `_held` always describes the file that has each
+        name.
+        """
         self._lock = threading.Lock()
-        """Guards what follows; never held while anything is read or written."""
+        """The lock for the dictionaries below. It is never held during file I/O."""
         self._held: dict[Key, SnapshotMeta] = {}
         self._damaged: dict[Key, SnapshotDamaged] = {}
-        """Of those it cannot be told what they are."""
+        """The snapshots whose metadata cannot be read, each with its error."""
         self._checked: dict[Key, tuple[int, ...]] = {}
-        """Which file's content was read and found to be what was written."""
+        """The `_identity` of each snapshot file whose content has been verified against its digest.
+        """
         self._numbers = itertools.count()
         try:
-            self._look()
+            self._scan_folder()
         except OSError as error:
             raise snapshot_failed(folder, "Looking for", error) from error
 
-    def _look(self) -> None:
+    def _scan_folder(self) -> None:
         self._disk.make_folder(self.folder)
         for unfinished in self.folder.glob("*.unfinished"):
             self._disk.remove(unfinished)
-        # That a name can be read does not say that it is on the disk; from now on it is counted on.
+        # A visible file name may not be durable yet, and the node relies on these from now on.
         self._disk.sync_folder(self.folder)
         for path in self.folder.glob(f"*{_SUFFIX}"):
             index, _, term = path.stem.partition("-")
@@ -103,15 +108,17 @@ class DiskSnapshots:
             raise snapshot_failed(self.folder, "Beginning", error) from error
 
     def adopt(self, meta: SnapshotMeta, path: str | os.PathLike[str]) -> SnapshotMeta:
-        """Make a snapshot of a file, which must be on the same file system; it is gone afterwards.
+        """Move an existing file into the store as a snapshot, and return its metadata with the
+        size.
 
-        What the state machine writes by its own means need not be copied then.
+        This avoids copying a file that the state machine wrote itself. The file must be on the same
+        file system as the store.
         """
         try:
             writer = _FileWriter(self, meta, Path(path), io.FileIO(path, "r+"), self._disk)
         except OSError as error:
             raise snapshot_failed(self.folder, "Adopting", error) from error
-        writer.take_in()
+        writer.hash_existing_content()
         return writer.commit()
 
     def open(self, meta: SnapshotMeta, offset: int = 0) -> SnapshotReader:
@@ -126,7 +133,7 @@ class DiskSnapshots:
         except OSError as error:
             raise snapshot_failed(self.folder, "Opening", error) from error
         try:
-            # What is read here is of one file, whatever stands under its name by now.
+            # Use only this open file from here on, since a commit may replace the file at `path`.
             found, digest = _read_end(path, file, key)
             check_offset(offset, found)
             identity = _identity(file)
@@ -156,14 +163,14 @@ class DiskSnapshots:
             return [self._held[key] for key in sorted(self._held, reverse=True)]
 
     def path(self, meta: SnapshotMeta) -> Path:
-        """Where a snapshot is kept; its content is the first `meta.size` bytes of that file."""
+        """Return the path of a snapshot's file, whose first `meta.size` bytes are the content."""
         return self._file(key_of(meta))
 
     def _file(self, key: Key) -> Path:
         return self.folder / f"{key[0]:016d}-{key[1]:016d}{_SUFFIX}"
 
     def _put(self, path: Path, meta: SnapshotMeta) -> None:
-        """Give a settled file its name, durably, and let the oldest go."""
+        """Durably rename a synced file to its final name, and remove the oldest snapshots."""
         with self._committing:
             self._disk.rename(path, self.path(meta))
             self._disk.sync_folder(self.folder)
@@ -171,7 +178,8 @@ class DiskSnapshots:
                 self._held[key_of(meta)] = meta
                 self._damaged.pop(key_of(meta), None)
                 gone = self._forget_oldest()
-            with suppress(OSError):  # They are not needed, and after the next start go again.
+            # A leftover file is harmless, and the first commit after a restart removes it.
+            with suppress(OSError):
                 for key in gone:
                     self._disk.remove(self._file(key))
 
@@ -207,8 +215,8 @@ class _FileWriter:
         self._digest.update(chunk)
         self.offset += len(chunk)
 
-    def take_in(self) -> None:
-        """Take what the file holds for what was written."""
+    def hash_existing_content(self) -> None:
+        """Hash and count the file's existing content, as if it had been passed to `write`."""
         try:
             while piece := _read_all(self._open(), _PIECE_BYTES):
                 self._digest.update(piece)
@@ -238,7 +246,7 @@ class _FileWriter:
         if self._file is not None:
             self._file.close()
             self._file = None
-            with suppress(OSError):  # A start removes it.
+            with suppress(OSError):  # The next startup removes a leftover file.
                 self._disk.remove(self._path)
 
     def _open(self) -> io.FileIO:
@@ -272,7 +280,7 @@ class _FileReader:
 
 
 def _read_all(file: io.FileIO, length: int) -> bytes:
-    """So many bytes, unless the file ends: one call may give fewer."""
+    """Read `length` bytes, or up to the end of the file. A single `read` may return fewer."""
     parts = bytearray()
     while len(parts) < length and (part := file.read(length - len(parts))):
         parts += part
@@ -291,7 +299,7 @@ def _crc(end: bytes, version: int) -> int:
 
 
 def _read_end(path: Path, file: io.FileIO, key: Key) -> tuple[SnapshotMeta, bytes]:
-    """What a file says that it holds, and its digest.  Raises `SnapshotDamaged`."""
+    """Return the metadata and digest from a snapshot file's trailer, or raise `SnapshotDamaged`."""
     size = file.seek(0, io.SEEK_END)
     file.seek(max(size - _TAIL.size, 0))
     tail = _read_all(file, _TAIL.size)
@@ -303,7 +311,7 @@ def _read_end(path: Path, file: io.FileIO, key: Key) -> tuple[SnapshotMeta, byte
     if version != _VERSION:
         raise SnapshotDamaged(str(path), f"it has format version {version}, not {_VERSION}")
     start = size - _TAIL.size - length
-    # The length is held against the file before anything is read by it.
+    # Check the length against the file's size before using it to read.
     if start < 0 or length > _END_BYTES_MAX:
         raise SnapshotDamaged(str(path), "its end is not what was written")
     file.seek(start)
@@ -323,13 +331,13 @@ def _read_end(path: Path, file: io.FileIO, key: Key) -> tuple[SnapshotMeta, byte
 
 
 def _identity(file: io.FileIO) -> tuple[int, ...]:
-    """Tells a file from another under the same name, and from what it was before it was altered."""
+    """Return a value that changes when the file is replaced or modified."""
     status = os.fstat(file.fileno())
     return status.st_ino, status.st_mtime_ns, status.st_size
 
 
 def _check(path: Path, file: io.FileIO, size: int, digest: bytes) -> None:
-    """Hold the content against its digest.  Raises `SnapshotDamaged`."""
+    """Raise `SnapshotDamaged` unless the file's first `size` bytes have this SHA-256 digest."""
     file.seek(0)
     found = hashlib.sha256()
     while size and (piece := file.read(min(size, _PIECE_BYTES))):

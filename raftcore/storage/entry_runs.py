@@ -1,4 +1,4 @@
-"""Rules about runs of entries that both logs share."""
+"""Checks and limits on sequences of entries, shared by `WriteAheadLog` and `MemoryLog`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from raftcore.types import Entry, SnapshotMeta
 
 
 def check_contiguous(entries: Sequence[Entry], first_index: int, last_index: int) -> int:
-    """Index of the first entry, once it is known that the run fits the log; else `ValueError`."""
+    """Return the first entry's index, or raise `ValueError` unless the entries are consecutive and
+    leave no gap in the log.
+    """
     first = entries[0].index
     if not first_index <= first <= last_index + 1:
         raise ValueError(f"entry {first} does not continue a log of {first_index} to {last_index}")
@@ -20,7 +22,9 @@ def check_contiguous(entries: Sequence[Entry], first_index: int, last_index: int
 
 
 def check_compaction(log: LogReader, meta: SnapshotMeta, through: int) -> None:
-    """Raise `ValueError` unless this is a snapshot of this log that covers all that is to go."""
+    """Raise `ValueError` unless `meta` is a snapshot of this log that covers the entries up to
+    `through`.
+    """
     if not through <= meta.index <= log.last_index:
         raise ValueError(
             f"a snapshot up to {meta.index} does not let entries up to {through} go "
@@ -33,7 +37,7 @@ def check_compaction(log: LogReader, meta: SnapshotMeta, through: int) -> None:
 
 
 def within_bytes(entries: Iterable[Entry], bytes_max: int) -> tuple[Entry, ...]:
-    """The first entry, then more as long as all their data is at most `bytes_max`."""
+    """Return the leading entries whose data fits in `bytes_max`, but at least the first entry."""
     taken: list[Entry] = []
     size = 0
     for entry in entries:

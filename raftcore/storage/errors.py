@@ -9,14 +9,14 @@ from raftcore.errors import RaftError
 
 
 class StorageError(RaftError):
-    """Base of the log's own errors."""
+    """The base of all errors of the log and snapshot stores."""
 
 
 class LogDamaged(StorageError):
-    """The disk returned something else than was written.  Nothing was changed.
+    """The log on disk differs from what was written. No file was changed.
 
-    The log refuses to start: with the remaining entries the node would have forgotten votes and
-    acknowledged entries.
+    The log refuses to open, because a node that continued with the remaining entries would have
+    forgotten votes and acknowledged entries.
     """
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
@@ -51,16 +51,17 @@ class LogVersionUnknown(StorageError):
 
 
 class LogFailed(StorageError):
-    """A write or a sync failed.  This is final: what reached the disk is unknown until the next
-    start."""
+    """A write or sync of the log failed. The log is unusable until it is opened again, since it is
+    unknown what reached the disk.
+    """
 
 
 class LogNotCompacted(StorageError):
-    """The log could not be compacted.  Nothing has changed: it continues, and grows."""
+    """The log could not be compacted. It is unchanged and still usable, but keeps growing."""
 
 
 class SnapshotFailed(StorageError):
-    """A snapshot could not be written or read.  No partial file is left, and the driver can try
+    """A snapshot could not be written or read. No partial file is left, and the driver can try
     again."""
 
 
@@ -69,10 +70,10 @@ class SnapshotMissing(StorageError):
 
 
 class SnapshotDamaged(StorageError):
-    """A snapshot's content is not what was written.  Nothing was changed.
+    """A snapshot's content differs from what was written. No file was changed.
 
-    An older one replaces it only if the log continues from there.  Otherwise entries between the
-    two would be missing, and the state machine would go back in time.
+    A node can start from an older snapshot only if the log continues from that one. Otherwise
+    entries would be missing, and the state machine would go back in time.
     """
 
     def __init__(self, name: str, what: str) -> None:
@@ -87,19 +88,19 @@ class SnapshotDamaged(StorageError):
 
 
 def snapshot_failed(folder: Path, doing: str, error: OSError) -> SnapshotFailed:
-    """The `SnapshotFailed` for a failed operation, with what to do about it."""
+    """Return the `SnapshotFailed` for a failed file operation, with advice for the operator."""
     return SnapshotFailed(f"{doing} a snapshot in {folder} failed ({error}). {advice(error)}")
 
 
 def log_failed(folder: Path, doing: str, error: OSError) -> LogFailed:
-    """The `LogFailed` for a failed operation, with what to do about it."""
+    """Return the `LogFailed` for a failed file operation, with advice for the operator."""
     return LogFailed(
         f"The Raft log in {folder} cannot go on: {doing} failed ({error}). {advice(error)}"
     )
 
 
 def advice(error: OSError) -> str:
-    """What to do about an error of the operating system."""
+    """Return a sentence that tells the operator what to do about an `OSError`."""
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return "The disk is full: make room there, and start the node again if it has ended."
     if error.errno == errno.EFBIG:

@@ -1,8 +1,8 @@
-"""The file `base`: where a log begins that was compacted or replaced by a snapshot.
+"""The file `base`, which says where the log begins after a compaction or a snapshot installation.
 
-It is written under another name and renamed, so the old or the new one exists completely.  Segments
-before the one that it names do not count, even if they still exist: they are removed only after the
-folder is synced with the new file.
+The file is written under a temporary name and renamed, so either the old or the new version exists
+completely. Segments before the one that it names are obsolete, even if they still exist. They are
+removed only after the new file is durable.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from raftcore.types import HardState, SnapshotMeta
 
 _VERSION = 1
 _HEAD = struct.Struct("<8sII")
-"""Magic, version, and the crc of these and of the rest of the file."""
+"""The file's header: magic, version, and a CRC of the version and the payload."""
 _MAGIC = b"RaftBAS\n"
 
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """The beginning of the log."""
+    """The content of the file `base`: the snapshot, index and segment at which the log begins."""
 
     snapshot: SnapshotMeta
     first_index: int
-    """Entries before this one do not count, whatever the segments hold."""
+    """The log's first index. Earlier entries are ignored, even if a segment still holds them."""
     segment: int
-    """The oldest that counts.  Its file is there, though it may not have been begun."""
+    """The number of the oldest segment in use. Its file exists, but may not have a header yet."""
     chain: int
-    """The crc of the last frame before that segment."""
+    """The CRC of the last frame before `segment`."""
     hard_state: HardState
-    """In force where that segment has no frame yet; where it has, the first of them tells."""
+    """The hard state that applies until a frame in the segments records another."""
 
     def encode(self) -> bytes:
         payload = record_pb2.Base(
@@ -58,7 +58,10 @@ def _crc(version: int, payload: bytes) -> int:
 
 
 def read_base(path: Path, disk: Disk) -> Base | None:
-    """The base in this file; None without one.  Raises `LogDamaged`, `LogVersionUnknown`."""
+    """Read the base file, or return None if there is none.
+
+    Raise `LogDamaged` or `LogVersionUnknown` if it cannot be decoded.
+    """
     try:
         content = disk.read(path)
     except FileNotFoundError:

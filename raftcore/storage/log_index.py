@@ -1,6 +1,6 @@
-"""Where each entry is: the terms of all entries and the frames that hold them, in flat arrays.
+"""The in-memory index of the log on disk: each entry's term, and each frame's position.
 
-A million entries take 8 MB for their terms; frames take 28 bytes each.
+The index uses flat arrays, which take 8 bytes per entry and 28 bytes per frame.
 """
 
 from __future__ import annotations
@@ -15,36 +15,36 @@ from raftcore.types import EntryKind
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """A stretch of entries to be read from one frame."""
+    """The position of one frame on disk, and the range of its entries that a reader wants."""
 
     segment: int
     offset: int
     length: int
     skip: int
-    """Entries of the frame before the first that is wanted."""
+    """The number of entries in the frame before the first wanted one."""
     count: int
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
-    """What the index has of one segment."""
+class SegmentIndex:
+    """The part of a `LogIndex` that describes one segment."""
 
     first_index: int
-    """The first entry of which the term is here."""
+    """The index of the entry that `terms` begins with."""
     terms: array[int]
     memberships: list[int]
     frame_firsts: array[int]
     frame_offsets: array[int]
     frame_totals: array[int]
-    """Bytes of its frames up to and with each."""
+    """For each frame, the total size of the segment's frames up to and including it."""
 
 
 class LogIndex:
-    """The log's extent and terms, and which frame holds what.
+    """Maps each log index to its term and to the frame that holds the entry.
 
-    Frames begin at strictly rising indexes.  A frame may hold entries beyond the next one's begin:
-    those were replaced by it.  The first one may hold entries before the log's first: those were
-    compacted.
+    The frames' first indexes are strictly increasing. If a frame holds entries at or beyond the
+    next frame's first index, the next frame has replaced them. If the first frame holds entries
+    before `first_index`, they have been compacted.
     """
 
     def __init__(self, first_index: int = 1) -> None:
@@ -55,7 +55,9 @@ class LogIndex:
         self._frame_segment = array("I")
         self._frame_offset = array("Q")
         self._frame_total = array("Q")
-        """Bytes of all frames up to and with this one, so that any number is a subtraction."""
+        """For each frame, the total size of all frames up to and including it. The size of any
+        range of frames is then one subtraction.
+        """
         self._total_before = 0
 
     @property
@@ -73,9 +75,9 @@ class LogIndex:
         return list(self._memberships)
 
     def replace_from(self, first: int, terms: Sequence[int], kinds: bytes) -> None:
-        """Forget all from `first` on, then continue with entries of these terms and kinds.
+        """Replace the entries from index `first` on with entries of these terms and kinds.
 
-        What was compacted of them is left out.
+        New entries before `first_index` are ignored, since they have been compacted.
         """
         if self._frame_first and first <= self._frame_first[-1]:
             self._cut_frames(bisect_left(self._frame_first, first), len(self._frame_first))
@@ -94,19 +96,21 @@ class LogIndex:
             found = kinds.find(EntryKind.MEMBERSHIP, found + 1)
 
     def add_frame(self, first: int, segment: int, offset: int, length: int) -> None:
-        """Entries from `first` on are in this frame."""
+        """Record the position of a new frame, whose first entry has index `first`."""
         self._frame_total.append(self._total(len(self._frame_total) - 1) + length)
         self._frame_first.append(first)
         self._frame_segment.append(segment)
         self._frame_offset.append(offset)
 
-    def newest(self, segment: int, last_framed: int) -> Stretch:
-        """What is known of the newest segment."""
+    def newest(self, segment: int, last_framed: int) -> SegmentIndex:
+        """Return the part of the index for the newest segment, whose last written entry is
+        `last_framed`.
+        """
         start = bisect_left(self._frame_segment, segment)
         firsts = self._frame_first[start:]
         first = max(firsts[0], self.first_index) if firsts else last_framed + 1
         before = self._total(start - 1)
-        return Stretch(
+        return SegmentIndex(
             first,
             self._terms[first - self.first_index : last_framed + 1 - self.first_index],
             [index for index in self._memberships if first <= index <= last_framed],
@@ -115,29 +119,33 @@ class LogIndex:
             array("Q", [total - before for total in self._frame_total[start:]]),
         )
 
-    def extend(self, segment: int, stretch: Stretch) -> None:
-        """Go on with a segment, as if its frames came one by one."""
-        kinds = bytearray(len(stretch.terms))
-        for index in stretch.memberships:
-            kinds[index - stretch.first_index] = EntryKind.MEMBERSHIP
+    def extend(self, segment: int, segment_index: SegmentIndex) -> None:
+        """Add a whole segment to the index, as if its frames were added one by one."""
+        kinds = bytearray(len(segment_index.terms))
+        for index in segment_index.memberships:
+            kinds[index - segment_index.first_index] = EntryKind.MEMBERSHIP
         self._cut_frames(
-            bisect_left(self._frame_first, stretch.frame_firsts[0]), len(self._frame_first)
+            bisect_left(self._frame_first, segment_index.frame_firsts[0]), len(self._frame_first)
         )
-        self.replace_from(stretch.first_index, stretch.terms, bytes(kinds))
+        self.replace_from(segment_index.first_index, segment_index.terms, bytes(kinds))
         before = self._total(len(self._frame_total) - 1)
-        self._frame_first.extend(stretch.frame_firsts)
-        self._frame_segment.extend([segment] * len(stretch.frame_firsts))
-        self._frame_offset.extend(stretch.frame_offsets)
-        self._frame_total.extend([total + before for total in stretch.frame_totals])
+        self._frame_first.extend(segment_index.frame_firsts)
+        self._frame_segment.extend([segment] * len(segment_index.frame_firsts))
+        self._frame_offset.extend(segment_index.frame_offsets)
+        self._frame_total.extend([total + before for total in segment_index.frame_totals])
 
     def first_segment(self, first_index: int, last_framed: int) -> int | None:
-        """The oldest segment that entries from `first_index` on need; None if none has a frame."""
+        """Return the segment that holds the entry `first_index`, or None if that entry is not
+        written yet.
+
+        `last_framed` is the last index that has been written to a frame.
+        """
         if first_index > last_framed:
             return None
         return self._frame_segment[bisect_right(self._frame_first, first_index) - 1]
 
     def compact(self, first_index: int, last_framed: int) -> None:
-        """Forget all before `first_index`, and the frames that held nothing else."""
+        """Drop the entries before `first_index`, and the frames that hold only such entries."""
         cut = len(self._frame_first)
         if first_index <= last_framed:
             cut = bisect_right(self._frame_first, first_index) - 1
@@ -161,16 +169,18 @@ class LogIndex:
         return self._frame_total[frame] if frame >= 0 else self._total_before
 
     def bytes_after(self, index: int, last_framed: int) -> int:
-        """Bytes of the frames that hold the entries behind `index`, of which none has gone."""
+        """Return the size of the frames that hold the entries after `index`, none of which may be
+        compacted.
+        """
         if index >= last_framed:
             return 0
         frame = bisect_right(self._frame_first, index + 1) - 1
         return self._frame_total[-1] - self._total(frame - 1)
 
     def spans(self, first: int, last: int, bytes_max: int) -> list[Span]:
-        """The frames to read, in order, for entries `first` to `last`, all of them in frames.
+        """Return the frames to read for the entries `first` to `last`, which must all be written.
 
-        At least one, then no more than `bytes_max` bytes of them.
+        The result is in log order, and has as many frames as fit in `bytes_max`, but at least one.
         """
         found: list[Span] = []
         frame = bisect_right(self._frame_first, first) - 1

@@ -1,4 +1,4 @@
-"""The log's in-memory twin: the same behaviour, gone with the process."""
+"""A log in memory, which behaves like the log on disk but is lost when the process ends."""
 
 from __future__ import annotations
 
@@ -38,16 +38,16 @@ class MemoryLog:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of data held."""
+        """The total size of the entries' data."""
         return sum(len(entry.data) for entry in self._entries)
 
     @property
     def content_bytes(self) -> int:
-        """The same: nothing is kept free."""
+        """The same as `size_bytes`, since this log preallocates no space."""
         return self.size_bytes
 
     def term(self, index: int) -> int:
-        """Term of the entry at `index`, 0 for index 0."""
+        """Return the term of the entry at `index`, or 0 for index 0."""
         if index == 0:
             return 0
         if not self._first_index <= index <= self.last_index:
@@ -55,21 +55,21 @@ class MemoryLog:
         return self._entries[index - self._first_index].term
 
     def membership_indexes(self) -> list[int]:
-        """Where MEMBERSHIP entries are, in order."""
+        """Return the indexes of the MEMBERSHIP entries, in order."""
         return [one.index for one in self._entries if one.kind is EntryKind.MEMBERSHIP]
 
     def entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from `first` to `last`: at least one, then as many as fit `bytes_max`."""
+        """Return the entries from `first` to `last` that fit in `bytes_max`, but at least one."""
         check_range(first, last, self._first_index, self.last_index)
         start = first - self._first_index
         return within_bytes(self._entries[start : last + 1 - self._first_index], bytes_max)
 
     def bytes_after(self, index: int) -> int:
-        """Bytes of the data of the entries behind `index`."""
+        """Return the size of the data of the entries after `index`."""
         return sum(len(one.data) for one in self._entries[max(index + 1 - self._first_index, 0) :])
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Take hard state and entries; see `LogStore`."""
+        """Store the hard state and entries; see `LogStore.append`."""
         self._check_open()
         if entries:
             first = check_contiguous(entries, self._first_index, self.last_index)
@@ -87,18 +87,18 @@ class MemoryLog:
         self._snapshot = meta
 
     def reset(self, meta: SnapshotMeta) -> None:
-        """Begin anew behind a snapshot; see `LogStore`."""
+        """Replace the whole log with a snapshot; see `LogStore.reset`."""
         self._check_open()
         self._entries = []
         self._first_index = meta.index + 1
         self._snapshot = meta
 
     def sync(self) -> None:
-        """Nothing to do: it lives no longer than the process."""
+        """Check only that the log is open, since a log in memory has nothing to sync."""
         self._check_open()
 
     def has_room(self, data_bytes: int) -> bool:
-        """Always."""
+        """Return True, since a log in memory has no segment that could fill up."""
         return True
 
     def close(self) -> None:

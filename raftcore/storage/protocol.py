@@ -1,7 +1,7 @@
-"""What the core and its driver need of a log on disk.
+"""The interfaces that a log store must implement.
 
-Reading is the core's (`LogReader`), writing the driver's (`LogStore`), which says which threads may
-do what.
+The core only reads the log, through `LogReader`. The driver writes it through `LogStore`, whose
+docstring has the threading rules.
 """
 
 from __future__ import annotations
@@ -13,47 +13,56 @@ from raftcore.types import Entry, HardState, SnapshotMeta
 
 
 class LogReader(Protocol):
-    """The durable part of the log."""
+    """Read access to the stored log."""
 
     @property
     def snapshot(self) -> SnapshotMeta | None:
-        """What `compact` or `reset` was told last; None in a log that holds all that ever was.
+        """The metadata last passed to `compact` or `reset`, or None if neither was ever called.
 
-        Entries that it covers may still be held, so `first_index - 1 <= snapshot.index`, and
-        `snapshot.index <= last_index`: where all of them are gone, both are its index.
+        The log may still hold entries that the snapshot covers, so `first_index - 1 <=
+        snapshot.index <= last_index`. All three are equal if the log holds no entries.
         """
 
     @property
     def first_index(self) -> int:
-        """Index of the oldest entry held, or of the next where none is; 1 until `compact`."""
+        """The index of the oldest entry or, in an empty log, of the next one. It is 1 until the log
+        is compacted or reset.
+        """
 
     @property
     def last_index(self) -> int:
-        """Index of the newest entry written; that of the snapshot where none is, 0 without one."""
+        """The index of the newest entry. In an empty log it is the snapshot's index, or 0 without a
+        snapshot.
+        """
 
     def term(self, index: int) -> int:
-        """Term of the entry at `index` (0 for index 0); `IndexError` outside the log."""
+        """Return the term at `index`, or 0 for index 0. Raise `IndexError` outside the log."""
 
     def membership_indexes(self) -> Sequence[int]:
-        """Where MEMBERSHIP entries are, in order: a start must not have to read the whole log."""
+        """Return the indexes of the MEMBERSHIP entries in order, so that startup need not read the
+        whole log.
+        """
 
     def entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from `first` to `last`, both included; at least one, then up to `bytes_max`."""
+        """Return the entries from `first` to `last` inclusive that fit in `bytes_max`, but at least
+        one.
+        """
 
     def bytes_after(self, index: int) -> int:
-        """About how many bytes the entries behind `index` take: says when to compact.
+        """Return the approximate size of the entries after `index`, not counting compacted ones.
 
-        Cheap, and never far too low; of those that are not held any more, nothing.
+        The core uses this to decide when to take a snapshot. It must be cheap, and never far too
+        low.
         """
 
 
 class LogStore(LogReader, Protocol):
-    """A log that survives crashes.
+    """A writable log that survives crashes.
 
-    Threads: `append`, `sync` and `reset` are called by one thread at a time, the writer.  Reading
-    is for any thread, at any time.  `compact` is for any thread too, beside reading and writing,
-    but one at a time and not beside `reset`: a driver that has begun a `Compact` finishes it before
-    it carries out an `InstallSnapshot`.  `close` comes when all of that has ended.
+    Only one thread at a time, the writer, may call `append`, `sync` and `reset`. Any thread may
+    read at any time. Any thread may call `compact` while others read and write, but not during
+    another `compact` or a `reset`: a driver finishes a `Compact` before it carries out an
+    `InstallSnapshot`. Call `close` only after all other calls have returned.
     """
 
     @property
@@ -61,28 +70,34 @@ class LogStore(LogReader, Protocol):
         """The hard state written last."""
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Write; entries at or below `last_index` replace everything from the first of them on."""
+        """Store the hard state, if given, and the entries. Both are durable after `sync`.
+
+        If the first entry's index is already in the log, the entries replace the log from that
+        index on.
+        """
 
     def compact(self, meta: SnapshotMeta, through: int) -> None:
-        """A snapshot covers the log up to `meta.index`: entries up to `through` may go.
+        """Record `meta` as the log's snapshot, and allow the entries up to `through` to be dropped.
 
-        `through <= meta.index <= last_index`, and `meta` is of this log.  From now on `snapshot` is
-        `meta`.  How many entries really go is the log's own business, as long as it is none
-        behind `through`; there may be none to go.  A crash may leave the log as it was before.
+        `meta` must be a snapshot of this log, with `through <= meta.index <= last_index`. The store
+        decides how many entries it really drops, possibly none, but it keeps all after `through`. A
+        crash may leave the log as it was before the call.
         """
 
     def reset(self, meta: SnapshotMeta) -> None:
-        """The snapshot takes the place of the whole log, and the next entry is `meta.index + 1`.
+        """Replace the whole log with a snapshot, so that the next entry has index `meta.index + 1`.
 
-        The hard state stays.  Ordered with `append` and made durable by `sync` as that is; after a
-        crash before it the log is the one before or the one after, never a mixture.
+        The hard state is kept. Like `append`, the call takes effect in order and is durable after
+        `sync`. A crash before then leaves either the old log or the new one, never a mixture.
         """
 
     def sync(self) -> None:
-        """Make all that was appended durable.  After a failure every later call raises."""
+        """Make all that was appended durable. After a failure every later call raises."""
 
     def has_room(self, data_bytes: int) -> bool:
-        """Whether there is room for entries with so much data; else a sync takes longer."""
+        """Return whether entries with this much data fit in the space already allocated. If not,
+        the next sync takes longer.
+        """
 
     def close(self) -> None:
         """Release files; nothing may be called afterwards."""

@@ -1,4 +1,4 @@
-"""Between entries and the records that frames carry."""
+"""Encodes entries and hard state as a record, the payload of one frame, and decodes them again."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _DATA_TAG = bytes([record_pb2.Record.DATA_FIELD_NUMBER << 3 | 2])
 
 
 def encode_record(hard_state: HardState | None, entries: Sequence[Entry]) -> list[bytes]:
-    """A record of a run of entries, optionally with the hard state; in pieces.
+    """Encode consecutive entries and an optional hard state, as byte strings to be concatenated.
 
-    Long data is a separate piece: the serializer would copy it more than once, and hold Python's
-    interpreter lock meanwhile.
+    Large data is returned as a separate string, because protobuf's serializer would copy it more
+    than once while holding the GIL.
     """
     terms, kinds, times_ms, data = columns(entries)
     large = max(map(len, data), default=0) >= LARGE_BYTES
@@ -37,14 +37,14 @@ def encode_record(hard_state: HardState | None, entries: Sequence[Entry]) -> lis
         record.hard_state.CopyFrom(hard_state_out(hard_state))
     pieces = [record.SerializeToString()]
     if large:
-        # Concatenated messages are one message, and `data` is the last of its fields.
+        # Protobuf parses concatenated messages as one, and `data` is the record's last field.
         for entry in entries:
             pieces += (_DATA_TAG + _varint(len(entry.data)), entry.data)
     return pieces
 
 
 def _varint(number: int) -> bytes:
-    """As protobuf encodes lengths."""
+    """Encode a number as a protobuf varint."""
     encoded = bytearray()
     while number > 0x7F:
         encoded.append(number & 0x7F | 0x80)
@@ -54,7 +54,7 @@ def _varint(number: int) -> bytes:
 
 
 def decode_record(payload: bytes) -> record_pb2.Record:
-    """Read a record; raises `ValueError` if it is none, or if its columns disagree."""
+    """Decode a record. Raise `ValueError` if it is invalid or its columns differ in length."""
     try:
         record = record_pb2.Record.FromString(payload)
     except DecodeError as error:
@@ -68,12 +68,12 @@ def decode_record(payload: bytes) -> record_pb2.Record:
 
 
 def record_hard_state(record: record_pb2.Record) -> HardState | None:
-    """The hard state in a record, if it has one."""
+    """Return the record's hard state, or None if it has none."""
     return hard_state_in(record.hard_state) if record.HasField("hard_state") else None
 
 
 def hard_state_out(hard_state: HardState) -> record_pb2.HardState:
-    """A hard state as stored; without a vote the field is absent."""
+    """Convert a hard state to its protobuf message, which omits `voted_for` if there is no vote."""
     return record_pb2.HardState(
         current_term=hard_state.current_term,
         voted_for=hard_state.voted_for,
@@ -90,7 +90,7 @@ def hard_state_in(stored: record_pb2.HardState) -> HardState:
 
 
 def record_entries(record: record_pb2.Record, skip: int, wanted: int) -> Iterator[Entry]:
-    """Up to `wanted` entries of a record, leaving out the first `skip`."""
+    """Yield up to `wanted` entries of a record, skipping the first `skip`."""
     rows = zip(
         count(record.first_index),
         record.terms,

@@ -1,7 +1,7 @@
-"""Reading the log at a start: replay, repair of a torn end, refusal of damage.
+"""Reads the log at startup, repairs a torn last write, and refuses a damaged log.
 
-Full segments are compared with their tables of contents (`contents`); the last one, and those that
-have none, are replayed frame by frame.
+A full segment is checked against its table of contents (see `contents`). The last segment, and any
+segment without a valid table, is parsed frame by frame.
 """
 
 from __future__ import annotations
@@ -33,44 +33,46 @@ from raftcore.types import HardState, SnapshotMeta
 
 @dataclass(slots=True)
 class Segment:
-    """One that was begun."""
+    """The header and running totals of a segment that is in use."""
 
     header: Header
     content_bytes: int = 0
-    """Of its frames."""
+    """The total size of the segment's frames."""
     checksum: int = 0
-    """Crc of all of them."""
+    """The CRC of the bytes of all the segment's frames."""
 
 
 @dataclass(slots=True)
 class Recovered:
-    """What the segments hold, and where writing goes on."""
+    """The result of recovery: the log's index, its hard state, and the next write position."""
 
     index: LogIndex = field(default_factory=LogIndex)
     hard_state: HardState = field(default_factory=HardState)
     chain: int = 0
     """The crc of the last frame."""
     sequence: int = FIRST_SEQUENCE - 1
-    """The segment written last; one less than the first if none was begun."""
+    """The number of the newest segment with a header, or one less than the first segment's number
+    if none has a header.
+    """
     offset: int = HEADER_BYTES
-    """Where its next frame goes."""
+    """The offset in the newest segment at which the next frame will be written."""
     last_frame: int = 0
-    """Where its last frame begins; 0 while it has none but its header."""
+    """The offset of the newest segment's last frame, or 0 if that segment has only a header."""
     size: int = 0
-    """Size of that segment's file."""
+    """The file size of the newest segment."""
     segments: dict[int, Segment] = field(default_factory=dict)
-    """Those that count, in order."""
+    """The segments in use, by number, oldest first."""
     snapshot: SnapshotMeta | None = None
     anchored: bool = True
-    """Whether the frames read so far reach back to the log's first entry.
+    """Whether recovery has read a frame that starts at or before the log's first index.
 
-    The first ones behind a base may continue entries that were replaced later, when these stood in
-    segments that are gone.
+    Until then, the entries of frames are skipped. After a compaction the oldest frames may continue
+    entries from removed segments, and a later frame replaces them.
     """
 
     @classmethod
-    def behind(cls, base: Base | None) -> Recovered:
-        """Before anything was read but where the log begins."""
+    def from_base(cls, base: Base | None) -> Recovered:
+        """Return the state with which recovery starts, before it has read any segment."""
         if base is None:
             return cls()
         return cls(
@@ -83,7 +85,7 @@ class Recovered:
         )
 
     def contents(self) -> Contents:
-        """Of the segment read last."""
+        """Return the table of contents of the segment that was read last."""
         segment = self.segments[self.sequence]
         return Contents(
             segment.content_bytes,
@@ -95,10 +97,12 @@ class Recovered:
 
 
 def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
-    """Replay all segments.  Raises `LogDamaged`; then no file was changed."""
+    """Read all segments and repair a torn last write. If this raises `LogDamaged`, no file was
+    changed.
+    """
     base = read_base(folder.base, disk)
-    state = Recovered.behind(base)
-    sequences = _that_count(folder, base)
+    state = Recovered.from_base(base)
+    sequences = _sequences_in_use(folder, base)
     not_begun = _not_begun(folder.segment(sequences[-1]), disk) if sequences else None
     if not_begun is not None:
         sequences.pop()
@@ -110,13 +114,13 @@ def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
         state.segments[sequence] = Segment(header)
         state.sequence = sequence
         full = sequence != sequences[-1]
-        if not (full and _take_contents(folder.contents(sequence), content, state, disk)):
+        if not (full and _load_contents(folder.contents(sequence), content, state, disk)):
             _replay(folder.segment(sequence), content, state)
             if full:
                 without_contents[sequence] = state.contents()
-    # Change nothing before everything is read, so that damaged files stay as they are.  A readable
-    # file may still have a name that is not durable; see _make_durable.  This includes the next
-    # segment, whose name is not synced again later.
+    # Change nothing until everything is read, so that damaged files stay as they are. Sync the
+    # folder, because a visible file name may not be durable yet. That includes the preallocated
+    # next segment, whose name is not synced again later.
     disk.sync_folder(folder.path)
     if base is not None:
         folder.remove_before(base.segment)
@@ -125,15 +129,18 @@ def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
     if sequences:
         state.size = len(content)
         path = folder.segment(sequences[-1])
-        _settle_tail(path, content, state, disk)
+        _repair_tail(path, content, state, disk)
         _make_durable(path, content[: state.offset], state.last_frame, disk)
     if not_begun:
         _wipe(folder.segment(state.sequence + 1), not_begun, 0, disk)
     return state
 
 
-def _that_count(folder: SegmentFolder, base: Base | None) -> list[int]:
-    """The segments to read: without gaps, from the base's on, whose file always exists."""
+def _sequences_in_use(folder: SegmentFolder, base: Base | None) -> list[int]:
+    """Return the numbers of the segments to read, from the base's segment on.
+
+    Raise `LogDamaged` if the numbers have a gap, or if the base's segment is missing.
+    """
     sequences = folder.sequences()
     first = FIRST_SEQUENCE
     if base is not None:
@@ -148,9 +155,9 @@ def _that_count(folder: SegmentFolder, base: Base | None) -> list[int]:
 def _make_durable(path: Path, content: bytes, start: int, disk: Disk) -> None:
     """Write the last frame again, unchanged, and sync it.
 
-    It is readable, but may not be on disk: the process may have ended before its sync, or the sync
-    may have failed, after which many kernels treat the pages as written.  From now on this node
-    relies on the frame, so it must survive a power failure.
+    The frame is readable, but may not be on disk. The process may have ended before its sync, or
+    the sync may have failed, after which many kernels treat the pages as written. From now on this
+    node relies on the frame, so it must survive a power failure.
     """
     with disk.open(path) as file:
         disk.write(file, content[start:], start)
@@ -158,9 +165,10 @@ def _make_durable(path: Path, content: bytes, start: int, disk: Disk) -> None:
 
 
 def _not_begun(path: Path, disk: Disk) -> bytes | None:
-    """What stands in the newest segment if it is one made ahead: nothing, or a header cut short.
+    """Return None if the segment has a valid header, and otherwise the bytes written to it so far.
 
-    A header is durable before the first frame is written, so without frames nothing is lost.
+    Such a segment was only preallocated, and is empty or has a torn header. Nothing is lost with
+    it, because a header is durable before the first frame is written.
     """
     content = disk.read(path)
     if decode_header(content) is not None:
@@ -179,7 +187,7 @@ def _check_header(folder: SegmentFolder, sequence: int, content: bytes, state: R
         raise LogDamaged(path, 0, f"this is segment {header.sequence}")
     gap = state.anchored and header.first_index > state.index.last_index + 1
     if header.chain != state.chain or gap:
-        # The segment before ends too early: that is where the trouble is, if there is one.
+        # The previous segment ends too early or is missing. Report the damage there.
         if state.segments:
             path, offset = folder.segment(state.sequence), state.offset
             raise LogDamaged(path, offset, "a record that was written here is damaged or missing")
@@ -187,8 +195,10 @@ def _check_header(folder: SegmentFolder, sequence: int, content: bytes, state: R
     return header
 
 
-def _take_contents(path: Path, content: bytes, state: Recovered, disk: Disk) -> bool:
-    """Take in a full segment by its table of contents, if that is still true of it."""
+def _load_contents(path: Path, content: bytes, state: Recovered, disk: Disk) -> bool:
+    """Index a full segment from its table of contents. Return False if the table is missing or does
+    not match the segment.
+    """
     try:
         contents = decode_contents(disk.read(path))
     except OSError:
@@ -198,12 +208,12 @@ def _take_contents(path: Path, content: bytes, state: Recovered, disk: Disk) -> 
     end = HEADER_BYTES + contents.content_bytes
     if zlib.crc32(memoryview(content)[HEADER_BYTES:end]) != contents.checksum:
         return False
-    index, stretch = state.index, contents.stretch
+    index, segment_index = state.index, contents.segment_index
     state.anchored = state.anchored or bool(
-        stretch.frame_firsts and stretch.first_index <= index.first_index
+        segment_index.frame_firsts and segment_index.first_index <= index.first_index
     )
-    if stretch.frame_firsts and state.anchored:
-        index.extend(state.sequence, stretch)
+    if segment_index.frame_firsts and state.anchored:
+        index.extend(state.sequence, segment_index)
     segment = state.segments[state.sequence]
     segment.content_bytes, segment.checksum = contents.content_bytes, contents.checksum
     state.hard_state = contents.hard_state
@@ -213,7 +223,7 @@ def _take_contents(path: Path, content: bytes, state: Recovered, disk: Disk) -> 
 
 
 def _replay(path: Path, content: bytes, state: Recovered) -> None:
-    """Take in every whole frame of a segment; stop at the first that is none."""
+    """Add a segment's frames to `state`, stopping at the first incomplete or invalid frame."""
     index, segment = state.index, state.segments[state.sequence]
     offset = HEADER_BYTES
     state.last_frame = 0
@@ -241,8 +251,10 @@ def _replay(path: Path, content: bytes, state: Recovered) -> None:
     state.offset = offset
 
 
-def _settle_tail(path: Path, content: bytes, state: Recovered, disk: Disk) -> None:
-    """Check that nothing follows the last complete frame, or refuse."""
+def _repair_tail(path: Path, content: bytes, state: Recovered, disk: Disk) -> None:
+    """Erase a torn write after the last complete frame. Raise `LogDamaged` if anything else is
+    there.
+    """
     offset, seal = state.offset, state.segments[state.sequence].header.seal
     if is_zero(content, offset):
         return
@@ -256,9 +268,9 @@ def _settle_tail(path: Path, content: bytes, state: Recovered, disk: Disk) -> No
 
 
 def _wipe(path: Path, content: bytes, offset: int, disk: Disk) -> None:
-    """Overwrite an incomplete write with zeros, after saving it in another file.
+    """Overwrite a torn write with zeros, after saving a copy in another file.
 
-    Otherwise its rest could one day follow directly after a shorter new frame.
+    Otherwise a shorter new frame could later be followed by the remains of the torn write.
     """
     torn = content[offset : written_bytes(content)]
     kept = path.with_name(f"{path.stem}.torn-at-{offset}")

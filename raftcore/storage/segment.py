@@ -1,30 +1,32 @@
-"""The bytes of a segment: its header, its frames, and what a damaged one tells.
+"""The format of a segment file, and how to tell a torn write from damage.
 
-    segment = header, zeros up to 512, frame, frame, ..., zeros
+    segment = header, zeros up to byte 512, frame, frame, ..., zeros
     header  = magic, version, sequence, first index, chain, seal
-              the chain is the crc of the last frame of the segment before
-    frame   = mark, length, previous, crc, check | payload (a `Record`) | end
+    frame   = mark, length, previous, crc, check | payload (a `Record`) | end byte
 
-`crc` covers length, `previous` (the crc of the frame before, through all segments) and payload, so
-no frame can be lost, moved or replaced unseen.  `check` covers the frame's head alone, so that a
-length can be believed before anything is read by it.
+`previous` is the CRC of the preceding frame, and the header's `chain` is the CRC of the preceding
+segment's last frame. `crc` covers the length, `previous` and the payload, so no frame can be lost,
+moved or replaced unnoticed. `check` covers only the frame's head, so that the length can be trusted
+even if the payload is incomplete.
 
-A frame is what was made durable by one sync, and the next is written only after that sync returned.
-So a bad frame with another one behind it was durable once: damage.  A bad frame at the very end may
-be a write that the power cut short: then some sector of it still holds the zeros from before, or
-its end is missing.  A bad last frame without any such trace was complete and has been altered
-since: damage again, for what it held may have been acknowledged.
+One sync makes one frame durable, and the next frame is written only after that sync has returned.
+So an invalid frame that is followed by another was once durable, and has been damaged. An invalid
+last frame may be a write torn by a power failure: then one of its sectors still holds the
+preallocated zeros, or its end byte is missing. Without such a sign the frame was complete and has
+changed since. That also counts as damage, because its entries may have been acknowledged.
 
-So no frame may contain a sector of zeros.  If a payload has that many zeros in a row, the log
-writes it *veiled*: combined with bytes derived from the segment's random ones.  Its end says so.
+For this test to work, no valid frame may contain a sector of zeros. If a payload has that many
+zeros in a row, the log masks it by XOR with bytes derived from the segment's random salt, and marks
+the frame with a different end byte.
 
-An entry's content must not look like a frame after a torn one, or a node would refuse to start
-after a power failure.  So frames begin with a random mark for each segment, and their check
-includes more random bytes and the position in the file.  Without reading the file no program can
-make a valid frame, and one copied from the file is in the wrong position.
+The data of an entry in a torn frame must not look like a later frame, or a node would refuse to
+start after a power failure. So each segment has a random mark that starts its frames, and `check`
+includes a random salt and the frame's offset. Mark and salt together are the segment's seal. No
+program can forge a frame without reading the file, and a frame copied from the file has the wrong
+offset.
 
-Version 1 had a fixed mark and no random bytes; versions 1 and 2 had no veil.  The log still reads
-them, and continues a segment of theirs.
+Format version 1 has a fixed mark and no salt, and versions 1 and 2 have no masking. The log reads
+segments of these versions, and appends to them.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from raftcore.storage.errors import LogVersionUnknown
 
 VERSION = 3
 SECTOR_BYTES = 512
-"""The least that any disk writes as a whole."""
+"""The smallest unit that any disk writes atomically."""
 HEADER_BYTES = SECTOR_BYTES
 
 _SEGMENT_MAGIC = b"RaftWAL\n"
@@ -52,63 +54,66 @@ _CHECK_MARK = 0x01000000
 """Keeps the last byte of a frame's head from being zero, so that an incomplete head is
 recognised."""
 _END = b"\xa5"
-_VEILED_END = b"\x5a"
+_MASKED_END = b"\x5a"
 _ZERO_SECTOR = bytes(SECTOR_BYTES)
-_VEIL_STEP_BYTES = 1 << 18
-"""A multiple of the veil's length.  Larger pieces would hold Python's interpreter lock too long."""
+_MASK_STEP_BYTES = 1 << 18
+"""How many bytes are masked in one step, a multiple of the mask's length. Larger steps would hold
+the GIL too long.
+"""
 
 FRAME_OVERHEAD_BYTES = _FRAME.size + len(_END)
 
 
 @dataclass(frozen=True, slots=True)
 class Seal:
-    """What tells the frames of one segment from everything else."""
+    """The random values that distinguish one segment's frames from any other bytes."""
 
     mark: bytes
-    """Four bytes at the start of each frame; none is zero, so that an incomplete mark is
-    recognised."""
+    """The four bytes that start each frame. None of them is zero, so that a partly written mark is
+    recognised.
+    """
     salt: bytes
-    """Eight more that go into their checks; none in version 1."""
-    veils: bool = True
-    """Not in versions 1 and 2."""
+    """Eight random bytes that go into each frame's `check`. Format version 1 has no salt."""
+    masks: bool = True
+    """Whether payloads with a sector of zeros are masked, which is so from format version 3 on."""
 
     @classmethod
     def drawn(cls, noise: bytes) -> Seal:
-        """The seal of a new segment, from `SEAL_BYTES` random bytes."""
+        """Create the seal of a new segment from `SEAL_BYTES` random bytes."""
         return cls(bytes([byte or 0xF5 for byte in noise[:4]]), noise[4:])
 
     def check(self, checked: bytes, offset: int) -> int:
-        """The check of a frame's head that stands at `offset`."""
+        """Return the `check` field for a frame at `offset` whose head begins with `checked`."""
         if self.salt:
             checked += self.salt + offset.to_bytes(8, "little")
         return zlib.crc32(checked) | _CHECK_MARK
 
-    def veiled(self, payload: bytes) -> bytes:
-        """The payload combined with secret bytes; a second call restores it.
+    def masked(self, payload: bytes) -> bytes:
+        """Return the payload XORed with a mask derived from the salt. A second call restores it.
 
-        That this creates a sector of zeros is as unlikely as guessing 512 bytes.
+        The result has a sector of zeros only if the payload happens to contain the secret mask.
         """
-        veil = hashlib.shake_128(self.salt).digest(SECTOR_BYTES)
-        veil *= _VEIL_STEP_BYTES // SECTOR_BYTES
+        mask = hashlib.shake_128(self.salt).digest(SECTOR_BYTES)
+        mask *= _MASK_STEP_BYTES // SECTOR_BYTES
         parts = []
-        for start in range(0, len(payload), _VEIL_STEP_BYTES):
-            part = payload[start : start + _VEIL_STEP_BYTES]
-            mixed = int.from_bytes(part, "little") ^ int.from_bytes(veil[: len(part)], "little")
+        for start in range(0, len(payload), _MASK_STEP_BYTES):
+            part = payload[start : start + _MASK_STEP_BYTES]
+            mixed = int.from_bytes(part, "little") ^ int.from_bytes(mask[: len(part)], "little")
             parts.append(mixed.to_bytes(len(part), "little"))
         return b"".join(parts)
 
 
 SEAL_BYTES = 12
-_VERSION_1_SEAL = Seal(b"\xf5WAL", b"", veils=False)
+_VERSION_1_SEAL = Seal(b"\xf5WAL", b"", masks=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """The head of a segment."""
+    """The header of a segment file."""
 
     sequence: int
     first_index: int
-    """Index of the first entry written to it, or the one that would have come next."""
+    """The index of the next entry to be written at the time when the segment was begun."""
     chain: int
     """The crc of the last frame before this segment."""
     seal: Seal
@@ -120,11 +125,13 @@ class Header:
 
 
 def decode_header(content: bytes) -> Header | None:
-    """Read a segment's header; None if it is none.  Raises `LogVersionUnknown`."""
+    """Decode a segment's header, or return None if it is invalid. Raise `LogVersionUnknown` for an
+    unknown format version.
+    """
     if len(content) < HEADER_BYTES:
         return None
     magic, version, sequence, first_index, chain = _SEGMENT.unpack_from(content)
-    # Another version may be longer, but not than this: it can be told from a damaged header.
+    # Later versions must keep the CRC here, so that they can be told from a damaged header.
     size = _SEGMENT.size + (0 if version == 1 else SEAL_BYTES)
     (check,) = _CHECK.unpack_from(content, size)
     if magic != _SEGMENT_MAGIC or zlib.crc32(content[:size]) != check:
@@ -134,15 +141,15 @@ def decode_header(content: bytes) -> Header | None:
     if version not in (2, VERSION):
         raise LogVersionUnknown(version, VERSION)
     noise = content[_SEGMENT.size : size]
-    return Header(sequence, first_index, chain, Seal(noise[:4], noise[4:], veils=version > 2))
+    return Header(sequence, first_index, chain, Seal(noise[:4], noise[4:], masks=version > 2))
 
 
 def encode_frame(
     payload: Sequence[bytes], previous: int, seal: Seal, offset: int
 ) -> tuple[bytes, int]:
-    """The frame to be written at `offset`, and its crc, which the next one needs.
+    """Return the frame to write at `offset`, and its CRC, which is the next frame's `previous`.
 
-    `payload` comes in pieces.
+    The frame's payload is the concatenation of the byte strings in `payload`.
     """
     covered = _COVERED.pack(seal.mark, sum(map(len, payload)), previous)
     crc = zlib.crc32(covered)
@@ -151,24 +158,26 @@ def encode_frame(
     checked = covered + _CHECK.pack(crc)
     check = _CHECK.pack(seal.check(checked, offset))
     frame = b"".join((checked, check, *payload, _END))
-    if seal.veils and _ZERO_SECTOR in frame:
-        frame = b"".join((checked, check, seal.veiled(b"".join(payload)), _VEILED_END))
+    if seal.masks and _ZERO_SECTOR in frame:
+        frame = b"".join((checked, check, seal.masked(b"".join(payload)), _MASKED_END))
     return frame, crc
 
 
 def read_frame(content: bytes, offset: int, seal: Seal) -> tuple[bytes, int, int] | None:
-    """The frame at `offset`: payload, `previous` and crc; None if there is no whole frame."""
+    """Return the payload, `previous` and CRC of the frame at `offset`, or None if no valid frame is
+    there.
+    """
     if offset + FRAME_OVERHEAD_BYTES > len(content):
         return None
     mark, length, previous, crc, _check = _FRAME.unpack_from(content, offset)
     start = offset + _FRAME.size
     end = start + length
-    # The length is held against the file before anything is taken by it.
+    # Check the length against the content's size before using it.
     if mark != seal.mark or end >= len(content):
         return None
     payload = content[start:end]
-    if seal.veils and content[end] == _VEILED_END[0]:
-        payload = seal.veiled(payload)
+    if seal.masks and content[end] == _MASKED_END[0]:
+        payload = seal.masked(payload)
     elif content[end] != _END[0]:
         return None
     if zlib.crc32(payload, zlib.crc32(content[offset : offset + _COVERED.size])) != crc:
@@ -177,7 +186,9 @@ def read_frame(content: bytes, offset: int, seal: Seal) -> tuple[bytes, int, int
 
 
 def _frame_end(content: bytes, offset: int, seal: Seal) -> int | None:
-    """Where the frame that was begun at `offset` ends or should; None if none was begun."""
+    """Return the end offset that the frame head at `offset` declares, or None if no valid head is
+    there.
+    """
     if offset + _FRAME.size > len(content):
         return None
     mark, length, _previous, _crc, check = _FRAME.unpack_from(content, offset)
@@ -188,14 +199,15 @@ def _frame_end(content: bytes, offset: int, seal: Seal) -> int | None:
 
 
 def frame_follows(content: bytes, offset: int, seal: Seal) -> int | None:
-    """Where behind what stands at `offset`, no whole frame, a later one was begun, if one was.
+    """Return the offset of a frame that follows the invalid frame at `offset`, or None if none
+    does.
 
-    `content` is the whole segment.  The later one need not be whole: that it was begun says that
-    the one before it was durable.
+    `content` is the whole segment. The later frame need not be complete: that it was begun proves
+    that the earlier one was durable.
     """
     end = _frame_end(content, offset, seal)
     if end is not None:
-        # Its own length can be believed.
+        # The invalid frame's head is intact, so its length can be trusted.
         return end if end < len(content) and not is_zero(content, end) else None
     while (offset := content.find(seal.mark, offset + 1)) >= 0:
         if _frame_end(content, offset, seal) is not None:
@@ -204,7 +216,7 @@ def frame_follows(content: bytes, offset: int, seal: Seal) -> int | None:
 
 
 def looks_torn(content: bytes, offset: int, seal: Seal) -> bool:
-    """Whether what stands at `offset`, no whole frame, can be a write that was cut short."""
+    """Return whether the invalid frame at `offset` could be a write that a crash interrupted."""
     head_end = offset + _FRAME.size
     if head_end > len(content):
         return True
@@ -221,11 +233,11 @@ def looks_torn(content: bytes, offset: int, seal: Seal) -> bool:
 
 
 def is_zero(content: bytes, start: int, stop: int | None = None) -> bool:
-    """Whether a stretch holds nothing but zeros."""
+    """Return whether `content[start:stop]` holds only zeros."""
     part = content[start:stop]
     return part == bytes(len(part))
 
 
 def written_bytes(content: bytes) -> int:
-    """Up to where anything but zeros was written."""
+    """Return the length of `content` without its trailing zeros."""
     return len(content.rstrip(b"\0"))

@@ -1,4 +1,4 @@
-"""The log's folder: file names, the next segment, removable segments, the lock."""
+"""The log's folder: names, creates and removes segment files, and locks out other processes."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _SUFFIX = ".wal"
 
 
 class SegmentFolder:
-    """Makes and finds segment files.
+    """Creates, finds and removes the segment files of one log.
 
-    A separate thread makes the next segment in advance, since writing its zeros takes longer than a
-    commit may wait.
+    A background thread preallocates the next segment, since filling it with zeros takes longer than
+    a commit may wait.
     """
 
     def __init__(self, path: Path, disk: Disk, segment_bytes: int, *, prepare_ahead: bool) -> None:
@@ -30,11 +30,15 @@ class SegmentFolder:
         self._prepare_ahead = prepare_ahead
         self._preparing: threading.Thread | None = None
         self._not_prepared = False
-        """That thread failed.  A file that it left may not be durable."""
+        """Whether the preallocation thread failed, in which case a file that it left may not be
+        durable.
+        """
         self._lock: io.FileIO | None = None
 
     def take(self) -> None:
-        """Make the folder if need be and take it for this process; raises `LogLocked`."""
+        """Create the folder if necessary and lock it. Raise `LogLocked` if another process holds
+        the lock.
+        """
         self._disk.make_folder(self.path)
         self._lock = io.FileIO(self.path / "lock", "a")
         if not self._disk.lock(self._lock):
@@ -47,35 +51,35 @@ class SegmentFolder:
         return self.path / f"{sequence:016d}{_SUFFIX}"
 
     def contents(self, sequence: int) -> Path:
-        """The table of contents of a full segment."""
+        """Return the path of a full segment's table of contents."""
         return self.path / f"{sequence:016d}.contents"
 
     @property
     def base(self) -> Path:
-        """Says where the log begins, once it was compacted."""
+        """The path of the file that says where a compacted log begins."""
         return self.path / "base"
 
     def sequences(self) -> list[int]:
-        """Sequence numbers of the segments there are, in order."""
+        """Return the numbers of the existing segment files, in order."""
         names = (path.stem for path in self.path.glob(f"*{_SUFFIX}"))
         return sorted(int(name) for name in names if name.isdecimal())
 
     @property
     def size_bytes(self) -> int:
-        """What the segments take on the disk."""
+        """The total size of the segment files."""
         size = 0
         for path in self.path.glob(f"*{_SUFFIX}"):
-            with suppress(FileNotFoundError):  # it was just removed
+            with suppress(FileNotFoundError):  # A compaction has just removed the file.
                 size += path.stat().st_size
         return size
 
     def begin(
         self, header: Header, bytes_min: int, before: Contents | None = None
     ) -> tuple[io.FileIO, int]:
-        """Begin a segment with room for `bytes_min` in all; the file and its size.
+        """Begin a segment of at least `bytes_min` bytes, and return its open file and its size.
 
-        The header is durable before any frame can be written.  `before` is what the segment before
-        it comes to, if that is known.
+        The header is durable when this returns. `before` is the previous segment's table of
+        contents, if known, and is saved as well.
         """
         path = self.make(header.sequence, bytes_min)
         if path.stat().st_size < bytes_min:
@@ -91,18 +95,20 @@ class SegmentFolder:
         return file, path.stat().st_size
 
     def make(self, sequence: int, bytes_min: int = 0) -> Path:
-        """See that a segment's file is there; a new one holds nothing but zeros."""
+        """Create a segment's file, filled with zeros, unless it is already preallocated. Return its
+        path.
+        """
         self._wait()
         path = self.segment(sequence)
         if self._not_prepared or not path.exists():
-            # Not only its name is synced again: after a sync that failed, many kernels take what it
-            # was to write for written.
+            # After a failed preallocation, write the whole file again. Syncing it is not enough,
+            # since many kernels treat the pages of a failed sync as written.
             self._disk.create(path, max(bytes_min, self._segment_bytes))
             self._not_prepared = False
         return path
 
     def remove_before(self, sequence: int) -> None:
-        """Remove the segments before this one, and what belongs to them; may be slow."""
+        """Remove the segments before `sequence` with their auxiliary files. This may be slow."""
         for contents in sorted(self.path.glob("*.contents")):
             if contents.name < self.contents(sequence).name:
                 self._disk.remove(contents)
@@ -115,9 +121,9 @@ class SegmentFolder:
             self._disk.sync_folder(self.path)
 
     def prepare(self, sequence: int, full: Contents | None = None) -> None:
-        """Begin to make the segment that will follow, if it is not there.
+        """Start to preallocate the segment `sequence` in the background, if preallocation is on.
 
-        `full` is the table of contents of the one before the current segment.
+        Also save `full`, the table of contents of the segment before the current one.
         """
         if self._prepare_ahead:
             self._preparing = threading.Thread(
@@ -132,14 +138,16 @@ class SegmentFolder:
             if not self.segment(sequence).exists():
                 self._disk.create(self.segment(sequence), self._segment_bytes)
         except OSError:
-            # The current segment is not touched by this: `begin` tries again when it is needed, and
-            # what is wrong then is told by the write that cannot go on.
+            # The current segment is unaffected. `begin` tries again when the segment is needed, and
+            # the write that needs it reports any error.
             self._not_prepared = True
         if full is not None:
             self.put_contents(sequence - 2, full)
 
     def put_contents(self, sequence: int, contents: Contents) -> None:
-        """Keep a full segment's table of contents, if there is room: a start can do without."""
+        """Save a full segment's table of contents. Errors are ignored, since startup works without
+        it.
+        """
         with suppress(OSError):
             self._disk.put(self.contents(sequence), contents.encode())
 
@@ -149,7 +157,7 @@ class SegmentFolder:
             self._preparing = None
 
     def close(self) -> None:
-        """Give the folder back."""
+        """Wait for the preallocation thread, and release the folder's lock."""
         self._wait()
         if self._lock is not None:
             self._lock.close()

@@ -1,7 +1,8 @@
-"""Stores of snapshots: each keeps the newest few, complete or not at all.
+"""The interface of a snapshot store, a store in memory, and the choice of a snapshot at startup.
 
-Several threads may use a store, and read and write at the same time.  A writer or reader belongs to
-one thread at a time.
+A store keeps the newest few snapshots, and never exposes an incomplete one. Several threads may
+read and write a store at the same time, but only one thread at a time may use each writer or
+reader.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from raftcore.storage.protocol import LogReader
 from raftcore.types import SnapshotMeta
 
 KEEP = 3
-"""Snapshots kept: the one that the log continues from, and one taken and one received since, which
-the log may not know yet."""
+"""How many snapshots a store keeps by default. Three covers the one that the log continues from,
+plus one taken and one received since, which the log may not have recorded yet.
+"""
 
 Key = tuple[int, int]
-"""Index and term; newer is greater, by number."""
+"""A snapshot's index and term. A newer snapshot has a greater key."""
 
 
 class SnapshotWriter(Protocol):
@@ -28,73 +30,78 @@ class SnapshotWriter(Protocol):
 
     @property
     def offset(self) -> int:
-        """Bytes written so far."""
+        """The number of bytes written so far."""
 
     def write(self, chunk: bytes) -> None:
-        """Add bytes.  Where it raises `SnapshotFailed` nothing is left of the snapshot."""
+        """Append bytes. If this raises `SnapshotFailed`, the snapshot is discarded."""
 
     def commit(self) -> SnapshotMeta:
-        """Make it durable; what it stands for, with its size.
+        """Make the snapshot durable and visible, and return its metadata with the size filled in.
 
-        Where a size was told beforehand, it has to be that one.  Raises `SnapshotFailed`.
+        Raise `SnapshotFailed` if that fails, or if the metadata passed to `begin` stated another
+        size.
         """
 
     def abort(self) -> None:
-        """Let nothing be left of it; does nothing once it was committed or has failed."""
+        """Discard the snapshot. This does nothing after a commit or a failure."""
 
 
 class SnapshotReader(Protocol):
-    """The content of one snapshot; it stays readable when the store lets the snapshot go."""
+    """Reads one snapshot's content, and keeps working even if the store removes the snapshot."""
 
     @property
     def meta(self) -> SnapshotMeta:
-        """What it stands for."""
+        """The snapshot's metadata."""
 
     @property
     def sha256(self) -> bytes:
-        """The digest of all of its content."""
+        """The SHA-256 digest of the snapshot's whole content."""
 
     def read(self, length: int) -> bytes:
-        """The next bytes: as many as that, fewer at the end, none behind it."""
+        """Return the next `length` bytes, or fewer if the content ends first."""
 
     def close(self) -> None:
         """Release files."""
 
 
 class SnapshotStore(Protocol):
-    """Snapshots of one node."""
+    """A store for one node's snapshots."""
 
     def begin(self, meta: SnapshotMeta) -> SnapshotWriter:
-        """Begin to write one; several may be written at once.
+        """Begin to write a snapshot. Several may be written at once.
 
-        A second one of the same entry takes the place of the first when it is committed.
+        On commit, the snapshot replaces any other with the same index and term.
         """
 
     def open(self, meta: SnapshotMeta, offset: int = 0) -> SnapshotReader:
-        """Read the snapshot of this index and term, from `offset` on.
+        """Open the snapshot with this index and term, for reading from `offset` on.
 
-        Raises `SnapshotMissing`, and `SnapshotDamaged` before a byte of it is given out: what it
-        holds was checked against its digest since the store was opened.
+        Raise `SnapshotMissing` if there is none. Raise `SnapshotDamaged` if its content does not
+        match its digest, which is verified at least once after the store is opened, before any byte
+        is returned.
         """
 
     def latest(self) -> SnapshotMeta | None:
-        """The newest; `SnapshotDamaged` where it can be seen that there is one, but not which."""
+        """Return the newest snapshot's metadata, or None if the store is empty.
+
+        Raise `SnapshotDamaged` if the newest snapshot's metadata cannot be read.
+        """
 
     def snapshots(self) -> list[SnapshotMeta]:
-        """All that can be told, newest first."""
+        """Return the metadata of all snapshots for which it is readable, newest first."""
 
 
 def starting_point(
     store: SnapshotStore, log: LogReader, *, witness: bool = False
 ) -> tuple[SnapshotMeta | None, list[SnapshotDamaged]]:
-    """The snapshot to start a state machine from, and damaged ones that were skipped.
+    """Return the snapshot to start a state machine from, and the errors of damaged ones skipped.
 
-    This is the newest intact one.  An older one is used only if the log holds all later entries,
-    and none only if the log goes back to the first entry.  Raises `SnapshotDamaged` or
-    `SnapshotMissing` if entries would be missing.  Pass the result to `starting.align`.  Report the
-    damaged ones to the operator, who has to check the disk.
+    The result is the newest intact snapshot from which the log continues. It is None if there is no
+    such snapshot but the log goes back to the first entry. Otherwise entries would be missing, and
+    this raises `SnapshotDamaged` or `SnapshotMissing`. Pass the result to `raftcore.align`, and
+    report damaged snapshots to the operator, who has to check the disk.
 
-    A witness has no state and no snapshots: the result is where its log begins.
+    A witness stores no snapshots, so its result is the metadata recorded in its log.
     """
     if witness:
         return log.snapshot, []
@@ -134,7 +141,7 @@ def check_keep(keep: int) -> int:
 
 
 def finished(meta: SnapshotMeta, size: int) -> SnapshotMeta:
-    """What a snapshot of `size` bytes stands for; `SnapshotFailed` if it was to have another."""
+    """Return `meta` with the size filled in. Raise `SnapshotFailed` if it has another size."""
     if meta.size not in (0, size):
         raise SnapshotFailed(
             f"The snapshot up to {meta.index} has {size} bytes instead of {meta.size}."
@@ -222,4 +229,4 @@ class _MemoryReader:
         return chunk
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Do nothing, since a reader in memory holds no file."""

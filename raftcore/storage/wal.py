@@ -1,14 +1,14 @@
-"""The write-ahead log: segments on disk behind the `LogStore` protocol.
+"""The write-ahead log, which implements `LogStore` with segment files on disk.
 
-A sync writes everything appended since the last one as one frame.  The log never overwrites durable
-data: to drop a conflicting end it appends the replacement, so after a crash the log has either the
-old end or the new one.
+A sync writes everything appended since the last sync as one frame. The log never overwrites durable
+data. To replace conflicting entries it appends the replacement, so after a crash the log has either
+the old entries or the new ones.
 
-Compaction removes whole segments.  A small file, the base, says where the log begins.  Once it is
-durable, earlier segments do not count and are removed.  A compaction does not hold the log's lock
-while it waits for the disk.
+Compaction removes whole segments. A small file, the base, says where the log begins. Once a new
+base is durable, the segments before it are obsolete and are removed. A compaction does not hold the
+log's lock while it waits for the disk.
 
-`LogStore` says which threads may do what.
+The docstring of `LogStore` has the threading rules.
 """
 
 from __future__ import annotations
@@ -50,30 +50,35 @@ from raftcore.types import Entry, HardState, SnapshotMeta, columns
 SEGMENT_BYTES = 16 << 20
 FRAME_DATA_BYTES_MAX = 4 << 20
 """A batch with more data than this becomes several frames, each synced before the next; an entry is
-never divided.  This limits how much must be read to get one entry."""
+never divided. This limits how much must be read to get one entry."""
 
-FRAME_ROOM_BYTES = 4 * 1024
-"""What a frame of few entries takes beyond their data, generously."""
+FRAME_MARGIN_BYTES = 4 * 1024
+"""A generous estimate of the bytes that a frame with few entries needs in addition to their data.
+"""
 
 
 class WriteAheadLog:
     """A `LogStore` on disk."""
 
     def __init__(self, folder: SegmentFolder, disk: Disk, state: Recovered) -> None:
-        """Use `open`."""
+        """Set up a log from its recovered state. Callers use `open` instead."""
         self._folder = folder
         self._disk = disk
         self._lock = threading.Lock()
-        """Guards the index and what is pending between the writer, readers and a compaction."""
-        self._beginning = threading.Lock()
-        """Held while the log's beginning changes: by a compaction, a reset, or the end."""
+        """The lock for the index and the pending entries, which the writer, readers and compaction
+        share.
+        """
+        self._base_lock = threading.Lock()
+        """The lock that keeps `compact`, `reset` and `close` from running at the same time."""
         self._snapshot = state.snapshot
         self._index = state.index
         self._hard_state = state.hard_state
         self._hard_state_pending = False
         self._pending: list[Entry] = []
         self._replacing: int | None = None
-        """Where the oldest entry stands that what is pending replaces: until then it counts."""
+        """The segment with the oldest entry that the pending entries replace, if any. Compaction
+        must keep that segment until the replacement is durable.
+        """
         self._failure: LogFailed | None = None
         self._chain = state.chain
         self._sequence = state.sequence
@@ -91,9 +96,9 @@ class WriteAheadLog:
         disk: Disk | None = None,
         prepare_ahead: bool = True,
     ) -> WriteAheadLog:
-        """Open the log in `folder`, or begin one.
+        """Open the log in `folder`, creating it if necessary.
 
-        Raises `LogDamaged`, `LogLocked`, `LogVersionUnknown`, and `LogFailed`.
+        Raise `LogDamaged`, `LogLocked`, `LogVersionUnknown` or `LogFailed` if that is not possible.
         """
         folder = Path(folder)
         disk = Disk() if disk is None else disk
@@ -111,7 +116,7 @@ class WriteAheadLog:
         return log
 
     def _start(self) -> None:
-        """Open the segment to go on with; a new log gets its first one."""
+        """Open the newest segment for writing, or begin the first segment of a new log."""
         if self._size:
             self._file = self._disk.open(self._folder.segment(self._sequence))
             self._folder.prepare(self._sequence + 1)
@@ -136,27 +141,27 @@ class WriteAheadLog:
 
     @property
     def size_bytes(self) -> int:
-        """What the log takes on the disk, the segment made ahead included."""
+        """The total size of the segment files, including the preallocated next segment."""
         return self._folder.size_bytes
 
     @property
     def content_bytes(self) -> int:
-        """What has been written to it; `size_bytes` also has what is kept free for what will be."""
+        """The size of the frames written. Unlike `size_bytes`, this excludes preallocated space."""
         with self._lock:
             return sum(segment.content_bytes for segment in self._segments.values())
 
     def term(self, index: int) -> int:
-        """Term of the entry at `index`, 0 for index 0."""
+        """Return the term of the entry at `index`, or 0 for index 0."""
         with self._lock:
             return self._index.term(index)
 
     def membership_indexes(self) -> list[int]:
-        """Where MEMBERSHIP entries are, in order."""
+        """Return the indexes of the MEMBERSHIP entries, in order."""
         with self._lock:
             return self._index.membership_indexes()
 
     def entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from `first` to `last`: at least one, then as many as fit `bytes_max`."""
+        """Return the entries from `first` to `last` that fit in `bytes_max`, but at least one."""
         with self._lock:
             check_range(first, last, self._index.first_index, self._index.last_index)
             pending = [entry for entry in self._pending if first <= entry.index <= last]
@@ -171,7 +176,7 @@ class WriteAheadLog:
                 for entry in self._read(run, seals[run[0].segment])
             ]
         except FileNotFoundError as error:
-            # Compacted meanwhile, or another program has removed the file.
+            # Either a compaction or another program has removed the file meanwhile.
             check_range(first, last, self.first_index, self.last_index)
             raise LogDamaged(Path(error.filename), 0, "this segment is missing") from error
         if not entries or entries[-1].index == last_framed:
@@ -179,7 +184,7 @@ class WriteAheadLog:
         return within_bytes(entries, bytes_max)
 
     def bytes_after(self, index: int) -> int:
-        """Bytes of the frames that hold the entries behind `index`."""
+        """Return the size of the frames, and of the pending data, for the entries after `index`."""
         with self._lock:
             index = max(index, self._index.first_index - 1)
             pending = sum(len(entry.data) for entry in self._pending if entry.index > index)
@@ -187,11 +192,11 @@ class WriteAheadLog:
 
     @property
     def _last_framed(self) -> int:
-        """The last entry that is not pending."""
+        """The last index that has been written to a frame. Later entries await `sync`."""
         return self._pending[0].index - 1 if self._pending else self._index.last_index
 
     def _read(self, run: Sequence[Span], seal: Seal) -> Iterator[Entry]:
-        """Read spans that lie behind one another, at once."""
+        """Yield the entries of spans that are adjacent in one segment, using a single disk read."""
         start = run[0].offset
         path = self._folder.segment(run[0].segment)
         content = self._disk.read(path, start, run[-1].offset + run[-1].length - start)
@@ -202,7 +207,7 @@ class WriteAheadLog:
             yield from record_entries(decode_record(frame[0]), span.skip, span.count)
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Take hard state and entries; see `LogStore`.  They reach the disk with `sync`."""
+        """Buffer the hard state and entries until `sync` writes them; see `LogStore.append`."""
         self._check_alive()
         with self._lock:
             if entries:
@@ -219,21 +224,23 @@ class WriteAheadLog:
                 self._hard_state_pending = True
 
     def sync(self) -> None:
-        """Make all that was appended durable; `LogFailed` is final."""
+        """Make everything appended durable. If this raises `LogFailed`, the log stays unusable."""
         self._check_alive()
         try:
             while self._pending or self._hard_state_pending:
                 self._write_frame(within_bytes(self._pending, FRAME_DATA_BYTES_MAX))
         except OSError:
-            with self._final("writing"):
+            with self._fatal_on_error("writing"):
                 raise
 
     def has_room(self, data_bytes: int) -> bool:
-        """Whether the segment has room for so much more data; for the writer."""
-        return self._offset + data_bytes + FRAME_ROOM_BYTES <= self._size
+        """Return whether this much more data fits in the current segment. Only the writer may call
+        this.
+        """
+        return self._offset + data_bytes + FRAME_MARGIN_BYTES <= self._size
 
     def _write_frame(self, entries: Sequence[Entry]) -> None:
-        """Write and sync one frame with the first of the pending entries."""
+        """Write and sync one frame with `entries`, which are the oldest pending entries."""
         hard_state = self._hard_state if self._hard_state_pending else None
         payload = encode_record(hard_state, entries)
         if self._offset + FRAME_OVERHEAD_BYTES + sum(map(len, payload)) > self._size:
@@ -272,9 +279,10 @@ class WriteAheadLog:
         self._size = size
 
     def _contents(self) -> Contents | None:
-        """Of the current segment, if the index has what it holds and nothing else.
+        """Return the current segment's table of contents, or None if it cannot be derived now.
 
-        An end that is about to be replaced still counts, and is not in the index any more.
+        That is so while a replacement of entries or a new hard state is pending, because the state
+        in memory then differs from what the segment holds.
         """
         with self._lock:
             segment = self._segments.get(self._sequence)
@@ -289,12 +297,11 @@ class WriteAheadLog:
             )
 
     def compact(self, meta: SnapshotMeta, through: int) -> None:
-        """Let entries up to `through` go; see `LogStore`.
+        """Drop the entries up to `through`; see `LogStore.compact`.
 
-        What it makes durable is durable when it returns.  Where it raises `LogNotCompacted` it can
-        be tried again.
+        The new base is durable when this returns. After `LogNotCompacted`, the call can be retried.
         """
-        with self._beginning:
+        with self._base_lock:
             self._check_alive()
             check_compaction(self, meta, through)
             with self._lock:
@@ -312,7 +319,7 @@ class WriteAheadLog:
                     f"The Raft log in {self._folder.path} could not be compacted and goes on as it "
                     f"was ({error}). {advice(error)}"
                 ) from error
-            with self._final("compacting it"):
+            with self._fatal_on_error("compacting it"):
                 self._disk.rename(unfinished, self._folder.base)
                 self._disk.sync_folder(self._folder.path)
             with self._lock:
@@ -321,11 +328,11 @@ class WriteAheadLog:
             self._remove_before(segment)
 
     def reset(self, meta: SnapshotMeta) -> None:
-        """Begin anew behind a snapshot; see `LogStore`.  Durable when it returns."""
-        with self._beginning, self._final("putting a snapshot in its place"):
+        """Replace the whole log with a snapshot, durably; see `LogStore.reset`."""
+        with self._base_lock, self._fatal_on_error("putting a snapshot in its place"):
             self._check_alive()
             following = self._sequence + 1
-            # The base names a segment whose file is there, so that one that is lost is missed.
+            # Create the segment before the base names it, so that its absence always means damage.
             self._folder.make(following)
             base = Base(meta, meta.index + 1, following, self._chain, self._hard_state)
             unfinished = self._folder.base.with_suffix(".unfinished")
@@ -347,13 +354,15 @@ class WriteAheadLog:
             del self._segments[sequence]
 
     def _remove_before(self, sequence: int) -> None:
-        # They do not count any more, and the next compaction or start tries again.
+        # The segments are obsolete, and the next compaction or startup tries again to remove them.
         with suppress(OSError):
             self._folder.remove_before(sequence)
 
     @contextmanager
-    def _final(self, doing: str) -> Iterator[None]:
-        """A failure in here is final: what is on the disk is only known at the next start."""
+    def _fatal_on_error(self, doing: str) -> Iterator[None]:
+        """Turn an `OSError` into a permanent `LogFailed`, since only recovery can tell what reached
+        the disk.
+        """
         try:
             yield
         except OSError as error:
@@ -371,8 +380,8 @@ class WriteAheadLog:
         self._open_file()
 
     def close(self) -> None:
-        """Release files.  What was appended and not synced is dropped."""
-        with self._beginning:
+        """Release files. What was appended and not synced is dropped."""
+        with self._base_lock:
             if self._file is not None:
                 self._file.close()
                 self._file = None

@@ -46,9 +46,9 @@ class ChangingCluster(Cluster):
         """Until a learner may become a voter."""
 
         def caught_up() -> bool:
-            leading = self.leader.core._node.leading
+            leader_state = self.leader.core._node.leader_state
             config = self.leader.core._node.config
-            return leading.progress[name].caught_up(self.now_ms, config)
+            return leader_state.progress[name].caught_up(self.now_ms, config)
 
         self.run(caught_up)
 

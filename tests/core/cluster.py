@@ -128,7 +128,7 @@ def leader(name: str = "a", voters: str = "abc", *, settled: bool = True, **opti
 def acknowledge(node: Member, follower: str, match_index: int | None = None) -> None:
     """A follower's success, in the session of the last append to it."""
     session = max(
-        p.session for name, p in node.core._node.leading.progress.items() if name == follower
+        p.session for name, p in node.core._node.leader_state.progress.items() if name == follower
     )
     index = node.core.last_index if match_index is None else match_index
     node.receive(AppendEntriesResponse(node.core.current_term, follower, session, True, index))
@@ -136,8 +136,8 @@ def acknowledge(node: Member, follower: str, match_index: int | None = None) -> 
 
 def answer_heartbeat(node: Member, follower: str) -> None:
     """Answer the leader's newest heartbeat."""
-    leading = node.core._node.leading
-    node.receive(HeartbeatResponse(node.core.current_term, follower, leading.sequence))
+    leader_state = node.core._node.leader_state
+    node.receive(HeartbeatResponse(node.core.current_term, follower, leader_state.sequence))
 
 
 class Cluster:

@@ -92,7 +92,7 @@ def compacted_and_sending(**options: Any) -> Member:
 
 
 def progress_of(node: Member, follower: str = "b") -> Progress:
-    return node.core._node.leading.progress[follower]
+    return node.core._node.leader_state.progress[follower]
 
 
 def report(node: Member, effect: SendSnapshot, *, ok: bool = True) -> None:

@@ -208,7 +208,7 @@ def test_entries_stay_in_memory_until_they_can_be_read_from_disk():
     node.propose(b"x")
     node.propose(b"y")
     node.take()
-    session = node.core._node.leading.progress["b"].session
+    session = node.core._node.leader_state.progress["b"].session
     node.receive(AppendEntriesResponse(1, "b", session, False, 0, 2, 1, 1))
     assert [e.data for e in node.take_one(AppendEntries, "b").entries] == [b"x", b"y"]
     node.write_and_pump()
@@ -246,7 +246,7 @@ def test_a_write_confirmed_late_says_nothing_of_entries_replaced_meanwhile():
 
 
 def test_nor_if_an_equal_entry_has_come_back_since():
-    # A, B, A: written, replaced, written again.  When the first write is confirmed, the log holds
+    # A, B, A: written, replaced, written again. When the first write is confirmed, the log holds
     # an equal entry, but on disk the second write is still to come and will remove it.
     node = member(slow_disk=True)
     first = append(1, 0, 0, 1, 1)
@@ -326,7 +326,7 @@ def test_a_leader_whose_disk_hangs_steps_down():
     node.propose(b"x")
     started_ms = node.now_ms
     while node.role is Role.LEADER:
-        node.core._node.leading.progress["b"].contact_ms = node.now_ms
+        node.core._node.leader_state.progress["b"].contact_ms = node.now_ms
         node.tick()
         assert node.now_ms <= started_ms + 3500
     assert node.now_ms >= started_ms + 3000
@@ -337,7 +337,7 @@ def test_a_disk_that_is_only_slow_keeps_its_leader():
     node.slow_disk = True
     for _ in range(100):
         node.propose(b"x")
-        node.core._node.leading.progress["b"].contact_ms = node.now_ms
+        node.core._node.leader_state.progress["b"].contact_ms = node.now_ms
         node.tick()
         if len(node.unwritten) > 15:
             node.write_and_pump(len(node.unwritten) - 5)

@@ -15,10 +15,10 @@ def test_an_answer_to_a_heartbeat_long_forgotten_is_no_contact():
     # The time of its sending is unknown, so it proves no recent contact.
     node = leader(voters="abc")
     for _ in range(HEARTBEATS_REMEMBERED_MAX + 5):
-        node.core._node.leading.grace_until_ms = node.now_ms + 10_000
+        node.core._node.leader_state.grace_until_ms = node.now_ms + 10_000
         answer_heartbeat(node, "b")
         node.tick()
-    progress = node.core._node.leading.progress["c"]
+    progress = node.core._node.leader_state.progress["c"]
     before = progress.contact_ms
     node.receive(HeartbeatResponse(node.core.current_term, "c", 1))
     assert progress.contact_ms == before
@@ -26,7 +26,7 @@ def test_an_answer_to_a_heartbeat_long_forgotten_is_no_contact():
 
 def test_an_answer_to_a_heartbeat_never_sent_is_no_contact():
     node = leader(voters="abc")
-    progress = node.core._node.leading.progress["c"]
+    progress = node.core._node.leader_state.progress["c"]
     before = progress.contact_ms
     node.receive(HeartbeatResponse(node.core.current_term, "c", 1000))
     assert progress.contact_ms == before
@@ -35,9 +35,9 @@ def test_an_answer_to_a_heartbeat_never_sent_is_no_contact():
 def test_asking_twice_for_one_transfer_does_not_prolong_it():
     node = leader(voters="abc")
     node.core.transfer_leadership("b", node.now_ms)
-    deadline_ms = node.core._node.leading.transfer.deadline_ms
+    deadline_ms = node.core._node.leader_state.transfer.deadline_ms
     node.core.transfer_leadership("b", node.now_ms + 100)
-    assert node.core._node.leading.transfer.deadline_ms == deadline_ms
+    assert node.core._node.leader_state.transfer.deadline_ms == deadline_ms
     with pytest.raises(TransferRefused):
         node.core.transfer_leadership("a", node.now_ms)
 

@@ -14,7 +14,7 @@ KIB = b"x" * 1024
 
 
 def progress_of(node, name="b"):
-    return node.core._node.leading.progress[name]
+    return node.core._node.leader_state.progress[name]
 
 
 def refuse(node, session, rejected, hint_index=0, hint_term=0, follower="b"):
@@ -80,7 +80,7 @@ def test_the_bytes_of_a_window_are_released_on_every_way_out(way_out):
         acknowledge(node, "b", 4)
     else:
         node.receive(HeartbeatResponse(9, "b", 1))
-        assert node.core._node.leading is None
+        assert node.core._node.leader_state is None
         return
     assert progress_of(node)._inflight_bytes == 0
 
@@ -140,8 +140,8 @@ def test_an_acknowledgement_of_an_earlier_incarnation_is_dropped():
     node = leader()
     node.propose(b"x")
     stale = AppendEntriesResponse(1, "b", progress_of(node).session, True, 2)
-    leading = node.core._node.leading
-    leading.progress["b"] = Progress(3, leading.next_session())
+    leader_state = node.core._node.leader_state
+    leader_state.progress["b"] = Progress(3, leader_state.next_session())
     node.receive(stale)
     assert progress_of(node).match_index == 0
     assert node.core.commit_index == 1

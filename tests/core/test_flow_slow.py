@@ -16,7 +16,7 @@ def far_behind(**config):
     entries = [entry(i, 1, KIB) for i in range(1, 101)]
     node = leader(entries=entries, settled=False, append_bytes_max=2048, **config)
     acknowledge(node, "b")
-    session = node.core._node.leading.progress["c"].session
+    session = node.core._node.leader_state.progress["c"].session
     node.take()
     node.core.receive(AppendEntriesResponse(2, "c", session, False, 0, 100, 0, 0), node.now_ms)
     return node

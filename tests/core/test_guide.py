@@ -291,7 +291,7 @@ def described(body: list[ast.stmt]) -> set[str]:
     ],
 )
 def test_the_code_describes_every_setting_and_input(cls, known):
-    """The guide leaves that to the code.  `known` are terms of the paper."""
+    """The guide leaves that to the code. `known` are terms of the paper."""
     (definition,) = ast.parse(inspect.getsource(cls)).body
     assert isinstance(definition, ast.ClassDef)
     names = {name for name in [*vars(cls), *cls.__annotations__] if not name.startswith("_")}

@@ -45,7 +45,7 @@ class Model:
         self.entries = [entry(i, t, b"x" * (i % 5)) for i, t in enumerate(terms, 1)]
         self.disk, self.log = raft_log(self.entries, cache_bytes_max=cache_bytes_max)
 
-    def graft(self, keep: int, terms: list[int]) -> None:
+    def merge(self, keep: int, terms: list[int]) -> None:
         """A leader replaces all behind the first `keep` entries."""
         keep = max(self.log.commit_index, keep % (len(self.entries) + 1))
         base = self.entries[keep - 1].term if keep else 1
@@ -55,7 +55,7 @@ class Model:
             entry(keep + 1 + i, last + 1 + t, b"y" * t) for i, t in enumerate(sorted(terms), 1)
         ]
         overlap = self.entries[max(0, keep - 2) : keep]
-        self.log.graft([*overlap, *new])
+        self.log.merge([*overlap, *new])
         self.entries = [*self.entries[:keep], *new]
         assert base <= last + 1
 
@@ -96,7 +96,7 @@ class Model:
 
 
 operations = st.one_of(
-    st.tuples(st.just("graft"), st.integers(0, 30), st.lists(st.integers(0, 3), max_size=4)),
+    st.tuples(st.just("merge"), st.integers(0, 30), st.lists(st.integers(0, 3), max_size=4)),
     st.tuples(st.just("append"), st.integers(1, 4)),
     st.tuples(st.just("commit"), st.integers(0, 30)),
     st.tuples(st.just("write")),
@@ -165,9 +165,9 @@ def test_the_last_membership_in_the_log_is_in_force_from_its_append():
 
 def test_a_membership_that_is_cut_off_is_in_force_no_more():
     _, log = raft_log([membership_entry(1, 1, "abcd"), membership_entry(2, 1, "abcde")])
-    log.graft([entry(2, 2)])
+    log.merge([entry(2, 2)])
     assert log.membership.voters == set("abcd")
-    log.graft([entry(1, 3)])
+    log.merge([entry(1, 3)])
     assert log.membership == BOOTSTRAP
 
 
@@ -203,7 +203,7 @@ def test_what_was_compacted_matches_by_definition():
     log = RaftLog(disk, bootstrap=BOOTSTRAP, applied_index=2, cache_bytes_max=1)
     assert log.matches(2, 1)
     assert log.matches(1, 1)
-    log.graft([entry(1, 1), entry(2, 1), entry(3, 2), entry(4, 2), entry(5, 2)])
+    log.merge([entry(1, 1), entry(2, 1), entry(3, 2), entry(4, 2), entry(5, 2)])
     assert log.last_index == 5
     with pytest.raises(InvariantViolation, match="lost or restored"):
         RaftLog(disk, bootstrap=BOOTSTRAP, applied_index=1, cache_bytes_max=1)

@@ -126,7 +126,7 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term():
 
 def test_two_leaders_cannot_change_one_configuration_to_disjoint_majorities():
     # The erratum's own example: a, b, c, d; the first leader adds e and is cut off with it, the
-    # second removes one.  Had it needed no commit of its own first, {a, e, ...} and {b, c} could
+    # second removes one. Had it needed no commit of its own first, {a, e, ...} and {b, c} could
     # both decide.
     cluster = ChangingCluster("abcd")
     first = cluster.elect()

@@ -16,7 +16,7 @@ from raftcore import (
     Promote,
     Remove,
 )
-from raftcore.changes import changed, left
+from raftcore.changes import after_joint, apply_changes
 from raftcore.codec import decode_membership, encode_membership
 from raftcore.proto import raft_pb2 as pb
 from tests.core.changing import of
@@ -25,7 +25,7 @@ AUTO, ALWAYS, EXPLICIT = JointMode.AUTO, JointMode.ALWAYS, JointMode.EXPLICIT
 
 
 def make(membership: Membership, *changes, mode: JointMode = AUTO) -> Membership:
-    return changed(membership, changes, mode, lambda name: name != "z")
+    return apply_changes(membership, changes, mode, lambda name: name != "z")
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_several_voters_change_by_way_of_a_joint_configuration(before, changes, 
         auto_leave=mode is not EXPLICIT,
         removed=joint.removed,
     )
-    assert left(made) == after
+    assert after_joint(made) == after
 
 
 def test_one_voter_may_change_by_way_of_a_joint_configuration_too():

@@ -49,7 +49,7 @@ def test_entries_go_to_all_servers_of_both_configurations():
 
 def test_agreement_needs_majorities_of_both_configurations():
     # "Agreement (for elections and entry commitment) requires separate majorities from both the
-    # old and new configurations" (§6).  Old: a, b, c; new: a, d, e.
+    # old and new configurations" (§6). Old: a, b, c; new: a, d, e.
     node = joint(learners="de", gone="bc")
     joint_index = node.core.membership_index
     acknowledge(node, "d")

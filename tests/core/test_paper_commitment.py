@@ -37,8 +37,8 @@ def test_learners_do_not_count():
 
 
 def test_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting():
-    # "Raft never commits log entries from previous terms by counting replicas.  Only log entries
-    # from the leader's current term are committed by counting replicas" (§5.4.2).  The leader of
+    # "Raft never commits log entries from previous terms by counting replicas. Only log entries
+    # from the leader's current term are committed by counting replicas" (§5.4.2). The leader of
     # term 4 has an entry of term 2 on a majority; one of term 3 elsewhere could still replace it.
     node = leader(voters="abcde", entries=log_of(1, 2), term=3, settled=False)
     assert node.terms() == [1, 2, 4]

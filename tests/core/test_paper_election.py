@@ -171,7 +171,7 @@ def test_whom_it_follows_in_a_term_a_server_has_as_good_as_voted_for():
 @pytest.mark.parametrize("kind", [RequestVote, PreVote])
 def test_only_an_up_to_date_log_gets_a_vote(kind, last_index, last_term, granted):
     # "If the logs have last entries with different terms, then the log with the later term is more
-    # up-to-date.  If the logs end with the same term, then whichever log is longer" (§5.4.1).
+    # up-to-date. If the logs end with the same term, then whichever log is longer" (§5.4.1).
     node = member(entries=log_of(1, 2, 2), term=3)
     node.receive(kind(4, "b", last_index, last_term))
     assert node.take()[0].granted is granted

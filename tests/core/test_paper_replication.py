@@ -124,7 +124,7 @@ def test_committed_entries_are_applied_in_order_and_once():
 
 
 def test_committed_entries_are_never_deleted():
-    # State Machine Safety (Figure 3).  No correct leader asks for it: stop.
+    # State Machine Safety (Figure 3). No correct leader asks for it: stop.
     node = member(entries=log_of(1, 1, 1))
     node.receive(append(3, 1, commit=3))
     with pytest.raises(InvariantViolation, match="committed"):
@@ -242,7 +242,7 @@ def test_a_new_leader_assumes_that_logs_are_equal():
 
 def test_a_success_advances_and_what_is_missing_follows():
     # "If last log index >= nextIndex for a follower: send AppendEntries RPC with log entries
-    # starting at nextIndex.  If successful: update nextIndex and matchIndex" (Figure 2).
+    # starting at nextIndex. If successful: update nextIndex and matchIndex" (Figure 2).
     node = leader(settled=False)
     node.take()
     node.propose(b"x")

@@ -71,7 +71,7 @@ def test_messages_of_an_earlier_term_change_nothing(make, message):
 
 
 def test_a_stale_leader_is_told_of_the_later_term_by_append_and_by_heartbeat():
-    # "Reply false if term < currentTerm" (Figure 2, AppendEntries 1).  Without an answer a node
+    # "Reply false if term < currentTerm" (Figure 2, AppendEntries 1). Without an answer a node
     # that was cut off, and has the later term, could neither follow nor be followed.
     node = member(term=5)
     node.receive(AppendEntries(4, "b", 0, 0, (), 0, 9))

@@ -15,7 +15,7 @@ from raftcore.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from raftcore.protocol.priority import STANDS_BACK_TIMEOUTS
+from raftcore.protocol.priority import SKIPPED_ELECTIONS_MAX
 from tests.core.changing import ChangingCluster
 from tests.core.cluster import (
     ELECTION_MS,
@@ -30,7 +30,7 @@ from tests.core.cluster import (
 
 def answer(node: Member, **priorities: int) -> None:
     """Answer the newest heartbeat, each with its priority."""
-    term, sequence = node.core.current_term, node.core._node.leading.sequence
+    term, sequence = node.core.current_term, node.core._node.leader_state.sequence
     for follower, priority in priorities.items():
         node.receive(HeartbeatResponse(term, follower, sequence, priority))
 
@@ -105,15 +105,15 @@ def test_the_most_preferred_of_those_left_is_elected(seed):
 
 def test_without_a_wish_to_lead_a_node_lets_others_stand():
     node = member("b", priority=0)
-    for _ in range(STANDS_BACK_TIMEOUTS):
+    for _ in range(SKIPPED_ELECTIONS_MAX):
         node.tick()
-    assert node.now_ms >= STANDS_BACK_TIMEOUTS * ELECTION_MS
+    assert node.now_ms >= SKIPPED_ELECTIONS_MAX * ELECTION_MS
     assert (node.role, node.core.current_term, node.sent) == (Role.FOLLOWER, 0, [])
 
 
 def test_but_not_for_ever():
     node = member("b", priority=0)
-    for _ in range(STANDS_BACK_TIMEOUTS + 1):
+    for _ in range(SKIPPED_ELECTIONS_MAX + 1):
         node.tick()
     assert node.role is Role.PRE_CANDIDATE
 
@@ -122,20 +122,20 @@ def test_each_leader_is_a_reason_to_wait_again():
     node = member("b", priority=0)
     for sequence in range(10):
         node.receive(Heartbeat(1, "a", 0, sequence))
-        for _ in range(STANDS_BACK_TIMEOUTS):
+        for _ in range(SKIPPED_ELECTIONS_MAX):
             node.tick()
         assert node.role is Role.FOLLOWER
 
 
 def test_having_led_is_one_too():
     node = member("b", priority=0)
-    for _ in range(STANDS_BACK_TIMEOUTS + 1):
+    for _ in range(SKIPPED_ELECTIONS_MAX + 1):
         node.tick()
     node.receive(PreVoteResponse(1, "a", granted=True))
     node.receive(RequestVoteResponse(1, "a", granted=True))
     assert node.role is Role.LEADER
     node.receive(HeartbeatResponse(2, "c", 1))
-    for _ in range(STANDS_BACK_TIMEOUTS):
+    for _ in range(SKIPPED_ELECTIONS_MAX):
         node.tick()
     assert node.role is Role.FOLLOWER
 

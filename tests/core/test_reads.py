@@ -76,10 +76,10 @@ def test_the_read_index_is_the_commit_index():
 
 def test_a_leader_asks_whether_it_has_been_superseded():
     # "The leader needs to make sure it has not been superseded by a newer leader of which it is
-    # unaware.  It issues a new round of heartbeats and waits for their acknowledgments from a
+    # unaware. It issues a new round of heartbeats and waits for their acknowledgments from a
     # majority of the cluster."
     node = leader(voters="abcde")
-    before = node.core._node.leading.sequence
+    before = node.core._node.leader_state.sequence
     read = node.read()
     beats = node.take(Heartbeat)
     assert [beat.sequence for beat in beats] == [before + 1] * 4
@@ -139,9 +139,11 @@ def test_learners_and_strangers_confirm_nothing():
 def test_a_joint_configuration_needs_both_majorities():
     node = leader(voters="abc")
     joint = Membership(frozenset("abc"), voters_outgoing=frozenset("ade"))
-    leading = node.core._node.leading
+    leader_state = node.core._node.leader_state
     for name in "de":
-        leading.progress[name] = type(leading.progress["b"])(2, leading.next_session())
+        leader_state.progress[name] = type(leader_state.progress["b"])(
+            2, leader_state.next_session()
+        )
     node.core._node.log._memberships.current = joint
     read = node.read()
     answer_heartbeat(node, "b")
@@ -265,7 +267,7 @@ def test_contact_is_counted_from_the_timers_heartbeats():
     node.now_ms += 100
     node.read()
     answer_heartbeat(node, "b")
-    assert node.core._node.leading.progress["b"].contact_ms == node.now_ms - 100
+    assert node.core._node.leader_state.progress["b"].contact_ms == node.now_ms - 100
 
 
 def test_a_cluster_of_one_answers_by_itself():

@@ -62,7 +62,7 @@ def test_within_the_lease_a_read_needs_no_messages():
 def test_a_lease_begins_when_the_heartbeats_were_sent():
     # "Once the leader's heartbeats were acknowledged by a majority, the leader would extend its lease
     # to start + election timeout / clock drift bound, since the followers should not time out before
-    # then."  `start` is the time of sending, however long the answers take.
+    # then." `start` is the time of sending, however long the answers take.
     node = leader(lease_reads=True, clock_drift=DRIFT)
     node.now_ms += LEASE_MS
     answer_heartbeat(node, "b")

@@ -66,7 +66,7 @@ def test_who_has_got_one_leads_and_sends_it_on():
     for name in "bc":
         node.receive(RequestVoteResponse(3, name, granted=True))
     assert node.role is Role.LEADER
-    progress = node.core._node.leading.progress["c"]
+    progress = node.core._node.leader_state.progress["c"]
     node.receive(AppendEntriesResponse(3, "c", progress.session, False, 0, 6, 2, 1))
     (effect,) = node.to_send
     assert (effect.to, effect.message.meta) == ("c", message.meta)

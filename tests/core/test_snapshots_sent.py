@@ -207,7 +207,7 @@ def test_nor_because_of_its_priority():
     node = compacted()
     node.tick()
     for name in "bc":
-        sequence = node.core._node.leading.sequence
+        sequence = node.core._node.leader_state.sequence
         node.receive(HeartbeatResponse(1, name, sequence, priority=9 if name == "b" else 1))
     node.propose(b"x")
     acknowledge(node, "c")
@@ -215,7 +215,7 @@ def test_nor_because_of_its_priority():
     lags(node)
     while node.now_ms < 6 * ELECTION_MS:
         node.tick()
-        sequence = node.core._node.leading.sequence
+        sequence = node.core._node.leader_state.sequence
         node.receive(HeartbeatResponse(1, "b", sequence, priority=9))
     assert not node.core.status(node.now_ms).transferring
 

@@ -257,7 +257,7 @@ def test_a_follower_that_lags_less_gets_entries():
     acknowledge(node, "c")
     node.take_snapshot()
     node.take()
-    progress = node.core._node.leading.progress["b"]
+    progress = node.core._node.leader_state.progress["b"]
     progress.probe(4, progress.session)
     node.pump()
     assert node.take_one(AppendEntries, "b").prev_log_index == 3

@@ -19,7 +19,7 @@ MEMBERSHIPS = [Membership(frozenset(voters)) for voters in ("ab", "abcd", "b")]
 class LogMachine(RuleBasedStateMachine):
     """Writes are taken, reach the disk later, in order, and may be overtaken by what replaces them.
 
-    `entries` is what the log should hold, `commit` and `stable` what it should count on.  What has
+    `entries` is what the log should hold, `commit` and `stable` what it should count on. What has
     gone into a snapshot stays in the list, but no rule reads it any more.
     """
 
@@ -71,7 +71,7 @@ class LogMachine(RuleBasedStateMachine):
         later=st.integers(1, 2),
         kinds=st.lists(st.integers(0, 40), max_size=4),
     )
-    def graft(self, back: int, shared: int, later: int, kinds: list[int]) -> None:
+    def merge(self, back: int, shared: int, later: int, kinds: list[int]) -> None:
         """A leader's entries: some that are here already, then some of a later term."""
         prev = max(len(self.entries) - back, 0)
         known = self.entries[prev : prev + shared]
@@ -80,7 +80,7 @@ class LogMachine(RuleBasedStateMachine):
             return
         term = max(self.last_term + later, 1)
         new = [self.make(first + i, term, kind) for i, kind in enumerate(kinds)]
-        self.log.graft([*known, *new])
+        self.log.merge([*known, *new])
         if new:
             del self.entries[first - 1 :]
             self.entries += new
@@ -95,7 +95,7 @@ class LogMachine(RuleBasedStateMachine):
         # What is gone is not looked at: it was committed, and so it is equal everywhere.
         at = data.draw(st.integers(max(self.log.first_index - 1, 1), self.commit))
         try:
-            self.log.graft([Entry(at, self.last_term + 1, EntryKind.COMMAND, 0, b"")])
+            self.log.merge([Entry(at, self.last_term + 1, EntryKind.COMMAND, 0, b"")])
         except InvariantViolation:
             return
         raise AssertionError("a committed entry was replaced")

@@ -19,7 +19,7 @@ from raftcore import (
     Promote,
     Remove,
 )
-from raftcore.changes import changed, left
+from raftcore.changes import after_joint, apply_changes
 from raftcore.codec import decode_membership, encode_membership
 
 NAMES = "abcdefg"
@@ -70,7 +70,7 @@ class MembershipMachine(RuleBasedStateMachine):
         majority = len(voters) // 2 + 1
         allowed = allowed and bool(voters) and len(voters & witnesses) < majority
         try:
-            after = changed(self.membership, wanted, mode, caught_up.__contains__)
+            after = apply_changes(self.membership, wanted, mode, caught_up.__contains__)
         except ChangeRefused as refused:
             assert not allowed, refused
             assert str(refused).endswith(".")
@@ -112,7 +112,7 @@ class MembershipMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.membership.joint)
     @rule()
     def leave(self) -> None:
-        self.before, self.membership = self.membership, left(self.membership)
+        self.before, self.membership = self.membership, after_joint(self.membership)
         assert not self.membership.joint
 
     @invariant()
@@ -130,7 +130,7 @@ class MembershipMachine(RuleBasedStateMachine):
 
     @invariant()
     def everybody_is_what_the_changes_say(self) -> None:
-        target = left(self.membership) if self.membership.joint else self.membership
+        target = after_joint(self.membership) if self.membership.joint else self.membership
         of = {
             "voter": target.voters,
             "learner": target.learners,

@@ -114,7 +114,7 @@ def test_a_log_that_cannot_be_read_can_be_replayed():
         raise OSError("no medium")
 
     node.disk.entries = unreadable
-    session = node.core._node.leading.progress["b"].session
+    session = node.core._node.leader_state.progress["b"].session
     with pytest.raises(OSError, match="no medium"):
         node.receive(AppendEntriesResponse(2, "b", session, False, 0, 2, 0, 0))
     assert any(isinstance(event, LogReadFailed) for event in read(tape))
@@ -240,7 +240,7 @@ def test_fractions_are_fed_back_like_bits():
     events: list[Event] = []
     _, rng = recording.begin(events.append, member().disk, random.Random(1))
     drawn = [rng.random(), rng.randrange(10)]
-    past = trace._Past(events).rng
+    past = trace._RecordedLog(events).rng
     assert [past.random(), past.randrange(10)] == drawn
 
 
@@ -279,7 +279,7 @@ def test_a_read_that_was_never_made_is_found():
     tape = Tape("a")
     node = leader(entries=log_of(1, 1, 2), settled=False, trace=tape.trace)
     for name in "bc":
-        session = node.core._node.leading.progress[name].session
+        session = node.core._node.leader_state.progress[name].session
         node.receive(AppendEntriesResponse(3, name, session, False, 0, 3, 0, 0))
     del tape[line_of(tape, "LogRead", last=True)]
     with pytest.raises(Divergence, match="never made"):

@@ -71,7 +71,7 @@ def leader(voters: str = "abw", witnesses: str = "w", *, settled: bool = True) -
 
 def witnessed(node: Member, name: str = "w", match_index: int | None = None) -> None:
     """A witness's success."""
-    session = node.core._node.leading.progress[name].session
+    session = node.core._node.leader_state.progress[name].session
     index = node.core.last_index if match_index is None else match_index
     term = node.core.current_term
     node.receive(AppendEntriesResponse(term, name, session, True, index, witness=True))
@@ -148,7 +148,7 @@ def test_its_priority_is_no_wish_to_lead():
     node = leader()
     end_ms = node.now_ms + 8 * ELECTION_MS
     while node.now_ms < end_ms:
-        term, sequence = node.core.current_term, node.core._node.leading.sequence
+        term, sequence = node.core.current_term, node.core._node.leader_state.sequence
         node.receive(HeartbeatResponse(term, "w", sequence, 9))
         node.receive(HeartbeatResponse(term, "b", sequence, 1))
         node.tick()

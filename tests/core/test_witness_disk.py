@@ -10,7 +10,7 @@ from tests.core.test_witness import leader, sent_to, witnessed
 
 
 def test_a_witness_is_told_only_of_what_is_on_the_leaders_own_disk():
-    # To another voter a leader sends in parallel with its own write (thesis §10.2.1).  If the
+    # To another voter a leader sends in parallel with its own write (thesis §10.2.1). If the
     # witness held an entry that the leader lost in a crash, no node could win its vote.
     node = leader("aw")
     node.slow_disk = True
@@ -24,8 +24,8 @@ def test_neither_when_its_voice_is_needed():
     node = leader("abw")
     node.slow_disk = True
     node.propose(b"x")
-    node.core._node.leading.witnesses_needed = True
-    node.core._node.leading.agreed_next = node.core.last_index
+    node.core._node.leader_state.witnesses_needed = True
+    node.core._node.leader_state.agreed_next = node.core.last_index
     node.pump()
     assert sent_to(node, "w") == []
     node.write_and_pump()

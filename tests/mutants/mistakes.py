@@ -1,6 +1,6 @@
 """Mistakes that released Raft implementations contained, by number.
 
-Most are in `MUTANTS`, as edits of this code.  The others need another kind of test.
+Most are in `MUTANTS`, as edits of this code. The others need another kind of test.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ TESTED = (
         "a membership that cannot be read leaves its term behind",
         "state/log.py",
         "        if entry.kind is EntryKind.MEMBERSHIP:\n"
-        "            # First, since only this can fail, and then nothing may have changed.\n"
+        "            # This step comes first because only it can fail, and a failure must change nothing.\n"
         "            self._memberships.append(entry)\n"
         "        if entry.term != self._terms.last_term:\n"
         "            self._terms.begin(entry.index, entry.term)\n",
@@ -68,15 +68,15 @@ SIMULATED = (
         (
             (
                 "state/outbox.py",
-                "after_all if tells_of_log else after_state",
-                "after_all if tells_of_log else 0",
+                "after_all if acknowledges_entries else after_state",
+                "after_all if acknowledges_entries else 0",
             ),
         ),
     ),
     Mutant(
         31,
         "acknowledgements leave before the entries are durable",
-        (("state/outbox.py", "after_all if tells_of_log else after_state", "after_state"),),
+        (("state/outbox.py", "after_all if acknowledges_entries else after_state", "after_state"),),
     ),
     Mutant(
         7,
@@ -86,7 +86,7 @@ SIMULATED = (
     Mutant(
         31,
         "applied before durable",
-        (("state/applying.py", "min(log.commit_index, log.stable_index)", "log.commit_index"),),
+        (("state/apply.py", "min(log.commit_index, log.stable_index)", "log.commit_index"),),
     ),
     Mutant(
         19,
@@ -133,7 +133,7 @@ SIMULATED = (
         "heartbeats carry the commit index unclamped",
         (
             (
-                "protocol/authority.py",
+                "protocol/heartbeats.py",
                 "min(node.log.commit_index, progress.match_index)",
                 "node.log.commit_index",
             ),
@@ -244,7 +244,7 @@ SIMULATED = (
         "a leader without answers goes on leading",
         (
             (
-                "protocol/authority.py",
+                "protocol/heartbeats.py",
                 "        if silent_ms >= config.election_timeout_ms or ",
                 "        if ",
             ),
@@ -253,7 +253,7 @@ SIMULATED = (
     Mutant(
         66,
         "a leadership transfer is never given up",
-        (("protocol/transfer.py", "        leading.transfer = None\n", "        pass\n"),),
+        (("protocol/transfer.py", "        leader_state.transfer = None\n", "        pass\n"),),
     ),
     Mutant(
         65,

@@ -166,7 +166,7 @@ TESTED = (
     tested(
         33,
         "a leader with a hung disk stays in office",
-        "protocol/authority.py",
+        "protocol/heartbeats.py",
         " or _disk_stalled(node) or ",
         " or ",
         "core/test_durability.py",
@@ -174,7 +174,7 @@ TESTED = (
     tested(
         17,
         "a leader whose heartbeats get through and whose entries do not stays in office",
-        "protocol/authority.py",
+        "protocol/heartbeats.py",
         " or _disk_stalled(node) or commit_stalled:\n",
         " or _disk_stalled(node):\n",
         "core/test_flow_slow.py",
@@ -193,8 +193,8 @@ TESTED = (
         66,
         "proposals are taken while leadership is handed over",
         "protocol/leader.py",
-        "    if leading.transfer is not None:\n        raise ProposalRefused",
-        "    if leading.transfer is None:\n        pass\n    else:\n        pass\n    if False:\n"
+        "    if leader_state.transfer is not None:\n        raise ProposalRefused",
+        "    if leader_state.transfer is None:\n        pass\n    else:\n        pass\n    if False:\n"
         "        raise ProposalRefused",
         "core/test_transfer.py",
     ),

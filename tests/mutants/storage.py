@@ -29,8 +29,8 @@ TESTED = (
         34,
         "a record may hold a sector of zeros, which is what a torn one is known by",
         "storage/segment.py",
-        "    if seal.veils and _ZERO_SECTOR in frame:\n",
-        "    if not seal.veils:\n",
+        "    if seal.masks and _ZERO_SECTOR in frame:\n",
+        "    if not seal.masks:\n",
         "storage/test_damage.py",
     ),
     tested(

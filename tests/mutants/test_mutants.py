@@ -33,7 +33,11 @@ def test_a_mistake_put_back_is_noticed(mutant: Mutant) -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_mistake_can_be_made_in_the_code_as_it_is(mutant: Mutant) -> None:
-    assert edited(mutant)
+    files = edited(mutant)
+    assert files
+    for file, text in files.items():
+        # Code that does not compile would fail every test, whether or not one notices the mistake.
+        compile(text, file, "exec")
 
 
 def test_every_known_mistake_is_put_back_or_has_a_test_of_its_own() -> None:

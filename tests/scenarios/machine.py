@@ -24,9 +24,9 @@ from raftcore import (
     SendSnapshot,
     SnapshotMeta,
     TakeSnapshot,
+    align,
 )
 from raftcore.messages import Snapshot
-from raftcore.starting import align
 from raftcore.storage import MemoryLog
 from tests.core.cluster import ELECTION_MS, HEARTBEAT_MS
 from tests.core.driven import Member

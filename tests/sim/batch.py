@@ -125,7 +125,7 @@ EXPECTED = (
     "write failed",
     "write lost by a crash",
 )
-"""What has to happen now and then.  A batch in which something of it never does proves nothing."""
+"""What has to happen now and then. A batch in which something of it never does proves nothing."""
 PROGRESS_EVERY_S = 5
 
 

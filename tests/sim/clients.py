@@ -1,8 +1,8 @@
 """Clients of the replicated map, and what they were told: judged when the run is over.
 
-A client has one operation at a time.  What a node has refused, or what was replaced in the log, it
-tries again: it was certainly not done.  What is not answered for a while it tries again elsewhere,
-under the same serial number, so that it is done once.  Of what is still under way at the client's
+A client has one operation at a time. What a node has refused, or what was replaced in the log, it
+tries again: it was certainly not done. What is not answered for a while it tries again elsewhere,
+under the same serial number, so that it is done once. Of what is still under way at the client's
 own deadline the outcome is unknown: it may be done now, later, or never.
 """
 

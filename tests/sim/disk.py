@@ -1,7 +1,7 @@
 """A machine's disk: in memory, or the real write-ahead log on files whose power can be cut.
 
 `durable` is what the machine may count on: what it was told to be on disk, and after a crash what
-was found there.  A disk that gives back less breaks its promise, and the run fails.
+was found there. A disk that gives back less breaks its promise, and the run fails.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from raftcore import (
     Membership,
     Persist,
     SnapshotMeta,
+    align,
 )
-from raftcore.starting import align
 from raftcore.storage import (
     LogDamaged,
     LogFailed,
@@ -124,7 +124,7 @@ class MemoryDisk:
             apply_to(self.log, write)
 
     def sync(self, count: int) -> list[LogWrite]:
-        """Make the oldest writes durable; which those are.  Raises `LogFailed`."""
+        """Make the oldest writes durable; which those are. Raises `LogFailed`."""
         if self.error is not None:
             raise LogFailed(str(self.error))
         writes = [self.writes.popleft() for _ in range(count)]
@@ -159,7 +159,7 @@ class MemoryDisk:
 
 
 class _Files(PowerCutDisk):
-    """Fails when told to.  What a failed sync was to write stays unwritten: the kernel has forgotten
+    """Fails when told to. What a failed sync was to write stays unwritten: the kernel has forgotten
     that it is not on the disk, and a later sync succeeds without it."""
 
     def __init__(self) -> None:
@@ -208,7 +208,7 @@ class _Files(PowerCutDisk):
 
 
 class FileDisk(MemoryDisk):
-    """The real log.  A crash of the machine cuts the power at any operation and takes any sectors of
+    """The real log. A crash of the machine cuts the power at any operation and takes any sectors of
     what was not synced; a crash of the process alone takes nothing, but nothing is synced by it."""
 
     log: WriteAheadLog

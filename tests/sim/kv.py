@@ -1,7 +1,7 @@
 """The state machine that is replicated: a map, in which every value remembers where it was written.
 
 A command is `number client serial action key [expected] value padding`, a background one just
-`number - 0 - padding`.  A client that does not know what became of its command sends it again with
+`number - 0 - padding`. A client that does not know what became of its command sends it again with
 the same serial, so the state machine remembers each client's last result, and never does a command
 twice (thesis §6.3): that table is part of the state, and of every snapshot of it.
 """

@@ -10,7 +10,7 @@ The five properties of the paper (Figure 3):
 
 and what the effects promise: nothing leaves a node, and nothing is applied, before what it depends
 on is on that node's disk; an entry is committed only when a majority of disks hold it; cluster time
-never falls and never outruns the clocks; an entry appears once.  Of snapshots `rules` judges.
+never falls and never outruns the clocks; an entry appears once. Of snapshots `rules` judges.
 
 Nothing here asks the core what it thinks of its own log: the log is known from `Persist` effects.
 """
@@ -311,7 +311,7 @@ class Oracle:
     def _on_acknowledgement(self, machine: Machine, message: AppendEntriesResponse) -> None:
         log, index = machine.durable, message.match_index
         if message.term < log.hard_state.current_term:
-            # One sync wrote these entries and what a later leader has put in their place.  It can
+            # One sync wrote these entries and what a later leader has put in their place. It can
             # do no harm: this node chose, or a majority without it, before the answer left.
             return
         if index > log.last_index:

@@ -1,6 +1,6 @@
 """What a seed draws: the cluster, its network, its disks, and which faults are on.
 
-Swarm testing: with every fault always on, each hides what the others would show.  So each seed
+Swarm testing: with every fault always on, each hides what the others would show. So each seed
 switches each of them on or off, and picks its own bounds.
 """
 

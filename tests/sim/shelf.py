@@ -1,6 +1,6 @@
 """Where one machine keeps its snapshots, and the one that is coming in.
 
-A snapshot is there whole and durable, or not at all.  A bit may flip in it, or in the one that comes in:
+A snapshot is there whole and durable, or not at all. A bit may flip in it, or in the one that comes in:
 each is kept with a checksum, and each reader compares it.
 """
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class StateMachine:
-    """Survives crashes up to `saved_index`.  A witness's has no content."""
+    """Survives crashes up to `saved_index`. A witness's has no content."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine

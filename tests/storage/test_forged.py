@@ -135,16 +135,16 @@ def test_what_is_full_of_zeros_has_no_sector_of_them_on_the_disk(size: int) -> N
     assert read_frame(frame, 0, SEAL) == (payload, 7, crc)
 
 
-def test_how_it_is_veiled_is_part_of_the_format() -> None:
+def test_how_it_is_masked_is_part_of_the_format() -> None:
     frame, _ = encode_frame([bytes(600)], 7, SEAL, 0)
     assert zlib.crc32(frame) == 3713626550
 
 
-def test_nothing_else_is_veiled() -> None:
+def test_nothing_else_is_masked() -> None:
     frame, _ = encode_frame([b"x", bytes(511), b"x"], 7, SEAL, 0)
     assert bytes(511) in frame
-    old = replace(SEAL, veils=False)
+    old = replace(SEAL, masks=False)
     frame, _ = encode_frame([bytes(600)], 7, old, 0)
     assert bytes(600) in frame, "a segment of an earlier version stays one"
-    veiled, _ = encode_frame([bytes(600)], 7, SEAL, 0)
-    assert read_frame(veiled, 0, old) is None
+    masked, _ = encode_frame([bytes(600)], 7, SEAL, 0)
+    assert read_frame(masked, 0, old) is None

@@ -49,7 +49,7 @@ def replaced(meta: SnapshotMeta, hard_state: HardState) -> Step:
 
 @dataclass
 class Story:
-    """Steps to take, and how far a log got with them.  Each is taken whole or not at all."""
+    """Steps to take, and how far a log got with them. Each is taken whole or not at all."""
 
     steps: list[Step]
     acknowledged: int = 0

@@ -65,11 +65,11 @@ def progress(world: World, arguments: list[str]) -> None:
     What the leader knows of the others: the paper's matchIndex and nextIndex, and what is unanswered.
     """
     machine = world.up(one(world, arguments))
-    leading = machine.core._node.leading
-    if leading is None:
+    leader_state = machine.core._node.leader_state
+    if leader_state is None:
         raise ScenarioError(f"{machine.name} does not lead")
     for member, known in sorted(
-        leading.progress.items(), key=lambda pair: words.by_number(pair[0])
+        leader_state.progress.items(), key=lambda pair: words.by_number(pair[0])
     ):
         inflight = len(known._inflight)
         text = f"{member}  {known.state.name.lower()}, match {known.match_index}, next {known.next_index}"

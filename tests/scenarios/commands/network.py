@@ -34,7 +34,7 @@ def _fitting(world: World, arguments: list[str]) -> tuple[Callable[[Transit], bo
 def deliver(world: World, arguments: list[str]) -> None:
     """deliver [n1->n2] [AppendEntries] [3]
 
-    Deliver what is on its way now: between these nodes, of this kind, at most so many.  Either side
+    Deliver what is on its way now: between these nodes, of this kind, at most so many. Either side
     of the arrow may be left out.
     """
     taken = world.take(*_fitting(world, arguments))

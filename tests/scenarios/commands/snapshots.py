@@ -1,4 +1,4 @@
-"""Taking snapshots, and telling how sending them ended.  On their way they are messages."""
+"""Taking snapshots, and telling how sending them ended. On their way they are messages."""
 
 from __future__ import annotations
 

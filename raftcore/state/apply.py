@@ -1,4 +1,4 @@
-"""How far the state machine has applied the log, and what it was given."""
+"""Tracks how far the state machine has applied the log (the paper's lastApplied)."""
 
 from __future__ import annotations
 
@@ -9,27 +9,32 @@ from raftcore.errors import InvariantViolation
 from raftcore.state.log import RaftLog, entry_size
 
 
-class Applying:
-    """Invariant: applied_index <= offered_index <= the log's commit index."""
+class ApplyState:
+    """Hands committed entries to the driver, and records which of them the driver has applied.
+
+    Invariant: applied_index <= offered_index <= the log's commit index.
+    """
 
     __slots__ = ("_batches", "_bytes", "applied_index", "bytes_since_snapshot", "offered_index")
 
     def __init__(self, applied_index: int) -> None:
         self.applied_index = applied_index
-        """The state machine has applied all entries up to here, as the driver reported."""
+        """The last index that the driver has reported as applied."""
         self.offered_index = applied_index
-        """Given out up to here."""
+        """The last index that the driver has received in an `Apply`, or that a snapshot has
+        skipped.
+        """
         self.bytes_since_snapshot = 0
-        """About how many bytes were applied after the newest snapshot."""
+        """The approximate size of the entries applied since the newest snapshot."""
         # The last index and the bytes of each batch that has not been reported as applied.
         self._batches: deque[tuple[int, int]] = deque()
         self._bytes = 0
 
     def take(self, log: RaftLog, bytes_max: int) -> list[Apply]:
-        """The entries to apply now, within the limit of entries given out and not yet applied.
+        """Return `Apply` effects for new committed entries, until `bytes_max` are outstanding.
 
-        Only entries that are durable here: the state machine must not overtake its own log.  So an
-        `Apply` has no ticket to wait for.
+        Only entries that are durable on this node are returned, because the state machine must not
+        get ahead of its own log. So an `Apply` never has to wait for a ticket.
         """
         ready = min(log.commit_index, log.stable_index)
         batches = []
@@ -43,7 +48,7 @@ class Applying:
         return batches
 
     def applied(self, index: int) -> None:
-        """The state machine has applied all entries up to `index`."""
+        """Record that the state machine has applied all entries up to `index`."""
         if index > self.offered_index:
             raise InvariantViolation(f"{index} applied, but {self.offered_index} handed out")
         self.applied_index = max(self.applied_index, index)
@@ -53,15 +58,14 @@ class Applying:
             self.bytes_since_snapshot += size
 
     def skip_to(self, index: int) -> None:
-        """A snapshot brings the state machine here: no entry up to `index` is given out any
-        more."""
+        """Skip all entries up to `index`, because a snapshot of them is being installed."""
         self.offered_index = index
         self._batches.clear()
         self._bytes = 0
         self.bytes_since_snapshot = 0
 
     def measure(self, log: RaftLog) -> None:
-        """Compute how much was applied after the log's snapshot."""
+        """Recompute `bytes_since_snapshot` from the log."""
         covered = log.snapshot_index
         self.bytes_since_snapshot = (
             log.bytes_between(covered, self.applied_index) if covered < self.applied_index else 0

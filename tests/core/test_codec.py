@@ -6,7 +6,7 @@ import dataclasses
 from typing import get_args
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftcore import Entry, EntryKind, Malformed, Membership, Message, SnapshotMeta
@@ -157,6 +157,8 @@ def test_damaged_messages_are_messages_or_malformed(message, data):
 
 
 @given(st.binary())
+@example(b"\x0a\x01a")  # One voter: random bytes are almost never a membership.
+@example(b"\x12\x01a")  # One learner and no voter.
 def test_any_bytes_are_a_membership_or_malformed(data):
     try:
         membership = decode_membership(data)

@@ -65,6 +65,7 @@ TOP = {"core", "trace", "recording", "status", "starting", "storage", "snapshot_
     ],
 )
 def test_a_layer_uses_those_below_it_only(folder, above):
+    assert (FOLDER / folder).is_dir()
     for path in (FOLDER / folder).glob("*.py"):
         for used in used_at_run_time(ast.parse(path.read_text())):
             assert used not in above, path
@@ -76,6 +77,10 @@ def used_at_run_time(tree):
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("raftcore"):
             _, _, module = node.module.partition(".")
             yield from [module.partition(".")[0]] if module else [name.name for name in node.names]
+
+
+def test_the_folders_that_these_tests_search_exist():
+    assert {path.parent.name for path in MODULES} == {"raftcore", "protocol", "state"}
 
 
 def test_every_module_has_its_layer():

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftcore import Entry, EntryKind, HardState, InvariantViolation, TakeSnapshot
+from raftcore import Entry, EntryKind, HardState, InvariantViolation, TakeSnapshot, align
 from raftcore.messages import AppendEntries, Heartbeat, RequestVote, RequestVoteResponse
-from raftcore.starting import align
 from raftcore.storage import MemoryLog
 from tests.core.changing import of
 from tests.core.cluster import ELECTION_MS, entry, log_of, membership_entry, start
@@ -90,7 +89,7 @@ def test_time_goes_on_from_the_snapshot():
     node.tick()
     assert node.core.cluster_time_ms(node.now_ms) == 5000
     node.propose(b"x")
-    assert all(one.time_ms >= 5000 for one in node.entries())
+    assert min(one.time_ms for one in node.entries()) >= 5000
 
 
 def test_votes_go_by_the_snapshot_where_the_log_is_empty():

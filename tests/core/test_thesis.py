@@ -60,8 +60,8 @@ def test_a_pre_vote_of_another_term_does_not_count():
 @pytest.mark.parametrize("granted", [True, False])
 def test_a_late_pre_vote_does_not_move_a_leader(granted):
     node = leader()
-    node.receive(PreVoteResponse(1 + granted, "b", granted=granted and True))
-    assert node.role is Role.LEADER or not granted
+    node.receive(PreVoteResponse(1 + granted, "b", granted=granted))
+    assert node.role is Role.LEADER
 
 
 def test_a_refusal_carries_the_refusers_term_and_the_asker_learns_it():
@@ -95,7 +95,7 @@ def test_a_pre_vote_is_no_contact_with_a_leader():
     node.now_ms += ELECTION_MS
     node.receive(PreVote(2, "c", 0, 0))
     node.receive(PreVote(2, "c", 0, 0))
-    assert all(answer.granted for answer in node.take(PreVoteResponse))
+    assert [answer.granted for answer in node.take(PreVoteResponse)] == [True, True]
     assert node.core.next_timer() == due_ms
 
 
@@ -129,7 +129,7 @@ def test_a_node_that_was_cut_off_comes_back_without_disturbing_the_leader():
 
 
 def test_a_node_with_a_later_term_is_taken_back():
-    # All nodes that hear a leader refuse its vote, and it cannot follow that leader.  So the leader
+    # All nodes that hear a leader refuse its vote, and it cannot follow that leader. So the leader
     # has to learn of the term, and all nodes enter a later one.
     cluster = Cluster("abc")
     cluster.elect()

@@ -35,7 +35,9 @@ seeded = settings(derandomize=True, max_examples=EXAMPLES, database=None)
 T = TypeVar("T")
 
 numbers = st.one_of(st.integers(0, 5), st.integers(0, NUMBER_MAX))
-ids = st.text(min_size=1, max_size=255).filter(lambda text: text.isprintable())
+# Printable text. With a filter instead, Hypothesis discards most values that hold several ids.
+_PRINTABLE = st.characters(exclude_categories=("C", "Z"), include_characters=" ")
+ids = st.text(_PRINTABLE, min_size=1, max_size=255)
 
 
 @st.composite

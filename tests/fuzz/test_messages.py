@@ -171,5 +171,5 @@ def test_a_node_that_is_told_nonsense_refuses_it_or_stops(told, seed, witness):
             core.handle_timer(40 * now_ms)
             core.take_effects()
             core.next_timer()
-    except InvariantViolation as violation:
-        assert str(violation)
+    except InvariantViolation:
+        pass

@@ -95,14 +95,16 @@ def test_a_header_is_one_or_none(data):
         pass
 
 
-def written(folder: Path) -> list[Entry]:
-    """A log of several segments, some of whose entries replace others."""
+def written(folder: Path) -> list[list[Entry]]:
+    """Write a log of several segments with replaced entries; return its content after each batch."""
+    states: list[list[Entry]] = [[]]
     log = open_log(folder, segment_bytes=2048)
     for first, term in ((1, 1), (4, 1), (3, 2), (6, 2), (8, 3), (9, 3), (11, 4)):
         batch = [entry(i, term, bytes([term]) * 150) for i in range(first, first + 3)]
         write(log, batch, HardState(term, "n1"))
+        states.append(states[-1][: first - 1] + batch)
     log.close()
-    return content_of(folder)
+    return states
 
 
 def content_of(folder: Path) -> list[Entry]:
@@ -113,12 +115,17 @@ def content_of(folder: Path) -> list[Entry]:
         log.close()
 
 
+def test_an_undamaged_folder_opens_with_every_batch(tmp_path):
+    states = written(tmp_path)
+    assert content_of(tmp_path) == states[-1]
+
+
 @seeded
 @given(st.data())
 def test_a_damaged_folder_opens_with_what_was_written_or_is_refused(data):
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        whole = written(folder)
+        states = written(folder)
         segments = sorted(folder.glob("*.wal"))
         assert len(segments) >= 3
         for _ in range(data.draw(st.integers(1, 2))):
@@ -132,11 +139,8 @@ def test_a_damaged_folder_opens_with_what_was_written_or_is_refused(data):
         except LogVersionUnknown:
             pass
         else:
-            # At most a torn tail is gone: every batch that is left stands as it was written.
-            terms = [(e.index, e.term, e.data) for e in found]
-            assert [e.index for e in found] == list(range(1, len(found) + 1))
-            assert all(set(data) == {term} and len(data) == 150 for _, term, data in terms)
-            assert whole[: len(found)] == found or len(found) < len(whole)
+            # Only whole batches at the end can be gone, as after a torn write.
+            assert found in states
 
 
 @seeded

@@ -1,8 +1,8 @@
-"""Is a history linearizable?  The algorithm of Wing and Gong with Lowe's memoisation.
+"""Is a history linearizable? The algorithm of Wing and Gong with Lowe's memoisation.
 
 Wing and Gong (1993) search for an order: of the operations called before the first return that is
-left, try each as the next one.  Lowe (2017) adds what makes it usable: the same set of operations in
-two orders that lead to the same state need not be continued twice.  A map is linearizable exactly if
+left, try each as the next one. Lowe (2017) adds what makes it usable: the same set of operations in
+two orders that lead to the same state need not be continued twice. A map is linearizable exactly if
 each key is by itself (locality, Herlihy and Wing), so keys are judged one by one.
 """
 
@@ -57,7 +57,7 @@ def relevant(part: Sequence[Operation]) -> list[Operation]:
     """A key's operations without those of unknown outcome that can make no difference.
 
     These are reads and, if no operation compares, writes of values that no operation has read: an
-    order with such a write is also an order without it.  Each one kept may double the search.
+    order with such a write is also an order without it. Each one kept may double the search.
     """
     compared = any(isinstance(operation.action, Cas) for operation in part)
     read = {operation.result for operation in part if operation.known}
@@ -143,14 +143,15 @@ def judge(part: Sequence[Operation], initial: Value = None) -> Verdict:
             path.append((at, state))
             search.lift(at)
             taken, state = place
-            if len(path) > len(best):
-                best = tuple(operations[search.number[call]] for call, _ in path)
-                best_state = state
             at = search.following[search.end]
         elif not path:
             return Verdict(False, best, best_state, steps)
         else:
-            # Something returned before anything that is left can be the next: go back.
+            # Something returned before anything that is left can be the next: go back. The
+            # longest order is copied only here, at a dead end, since a copy per step is quadratic.
+            if len(path) > len(best):
+                best = tuple(operations[search.number[call]] for call, _ in path)
+                best_state = state
             at, state = path.pop()
             taken ^= 1 << search.number[at]
             search.put_back(at)

@@ -1,6 +1,6 @@
 """What clients did and were told, and when: the material that is judged.
 
-Times are numbers on one clock that all clients share.  An operation takes effect at one instant
+Times are numbers on one clock that all clients share. An operation takes effect at one instant
 between its call and its return (Herlihy and Wing, 1990); one with an unknown outcome takes
 effect at some instant after its call, or never.
 """
@@ -51,7 +51,7 @@ Action = Get | Put | Cas
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One action of one client.  `returned` is None where the outcome is unknown."""
+    """One action of one client. `returned` is None where the outcome is unknown."""
 
     client: Hashable
     action: Action

@@ -114,9 +114,7 @@ def test_the_sender_gives_up_when_nothing_helps(sender: SnapshotSender, verdict:
     for attempt in range(5):
         assert sender.ok is None, attempt
         now_ms = sender.next_timer() or now_ms
-        if sender.next(now_ms) == Wanted(0, 0) and verdict is Verdict.MORE:
-            sender.answered(said(Verdict.MORE, 500), now_ms)
-            sender.next(now_ms)
+        assert sender.next(now_ms) is not None
         sender.answered(said(verdict, 500), now_ms)
     assert sender.ok is False
 

@@ -139,7 +139,9 @@ def test_each_segment_knows_the_hard_state(tmp_path: Path) -> None:
     for index in range(2, 8):
         write(log, [entry(index, data=b"\x01" * 1500)])
     log.close()
-    for path in tmp_path.glob("*.wal"):
+    segments = list(tmp_path.glob("*.wal"))
+    assert len(segments) >= 3
+    for path in segments:
         assert b"n3" in path.read_bytes()
 
 
@@ -193,6 +195,8 @@ def test_the_log_is_written_on_without_room_for_a_segment_ahead(tmp_path: Path) 
     log = WriteAheadLog.open(tmp_path, segment_bytes=SMALL_SEGMENT, disk=disk)
     for index in range(1, 9):
         write(log, [entry(index, data=bytes(1000))])
+    assert disk.operation is None, "the disk never failed"
+    assert content(log) == [entry(index, data=bytes(1000)) for index in range(1, 9)]
     log.close()
 
 

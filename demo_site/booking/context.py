@@ -12,7 +12,7 @@ from django.utils.functional import SimpleLazyObject
 
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.models import State
-from raftdjango.ops.status import Unreachable, ask
+from raftdjango.ops.status import Unreachable, get_status
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
@@ -41,21 +41,21 @@ class _Status:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._asked_at = -STATUS_FRESH_S
-        self._answer: dict[str, Any] = {}
+        self._fetched_at = -STATUS_FRESH_S
+        self._status: dict[str, Any] = {}
         self._problem = ""
 
     def get(self) -> tuple[dict[str, Any], str]:
         """Return the raftnode's status and an error message, either of which may be empty."""
         with self._lock:
-            if time.monotonic() - self._asked_at >= STATUS_FRESH_S:
-                self._answer, self._problem = self._ask()
-                self._asked_at = time.monotonic()
-            return self._answer, self._problem
+            if time.monotonic() - self._fetched_at >= STATUS_FRESH_S:
+                self._status, self._problem = self._fetch()
+                self._fetched_at = time.monotonic()
+            return self._status, self._problem
 
-    def _ask(self) -> tuple[dict[str, Any], str]:
+    def _fetch(self) -> tuple[dict[str, Any], str]:
         try:
-            return ask(DEFAULT_DB_ALIAS, timeout_s=STATUS_TIMEOUT_S), ""
+            return get_status(DEFAULT_DB_ALIAS, timeout_s=STATUS_TIMEOUT_S), ""
         except Unreachable as error:
             return {}, str(error)
 
@@ -75,11 +75,11 @@ def footer() -> Footer:
     settings = get_settings()
     if DEFAULT_DB_ALIAS not in replicated_aliases():
         return Footer(node=settings.node_id, replicated=False)
-    answer, problem = _status.get()
+    status, problem = _status.get()
     return Footer(
         node=settings.node_id,
-        leader=answer.get("leader") or "",
-        role=answer.get("role") or "",
+        leader=status.get("leader") or "",
+        role=status.get("role") or "",
         applied_index=_applied_index(),
         nodes=tuple(sorted(settings.nodes)),
         problem=problem,

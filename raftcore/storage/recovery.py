@@ -118,6 +118,7 @@ def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
             _replay(folder.segment(sequence), content, state)
             if full:
                 without_contents[sequence] = state.contents()
+    torn = bool(sequences) and _has_torn_tail(folder.segment(sequences[-1]), content, state)
     # Change nothing until everything is read, so that damaged files stay as they are. Sync the
     # folder, because a visible file name may not be durable yet. That includes the preallocated
     # next segment, whose name is not synced again later.
@@ -129,7 +130,8 @@ def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
     if sequences:
         state.size = len(content)
         path = folder.segment(sequences[-1])
-        _repair_tail(path, content, state, disk)
+        if torn:
+            _wipe(path, content, state.offset, disk)
         _make_durable(path, content[: state.offset], state.last_frame, disk)
     if not_begun:
         _wipe(folder.segment(state.sequence + 1), not_begun, 0, disk)
@@ -251,20 +253,21 @@ def _replay(path: Path, content: bytes, state: Recovered) -> None:
     state.offset = offset
 
 
-def _repair_tail(path: Path, content: bytes, state: Recovered, disk: Disk) -> None:
-    """Erase a torn write after the last complete frame. Raise `LogDamaged` if anything else is
-    there.
+def _has_torn_tail(path: Path, content: bytes, state: Recovered) -> bool:
+    """Return whether a torn write follows the last complete frame.
+
+    Raise `LogDamaged` if anything other than zeros or a torn write is there.
     """
     offset, seal = state.offset, state.segments[state.sequence].header.seal
     if is_zero(content, offset):
-        return
+        return False
     follower = frame_follows(content, offset, seal)
     if follower is not None:
         what = f"the record here is not what was written, and a later one stands at {follower}"
         raise LogDamaged(path, offset, what)
     if not looks_torn(content, offset, seal):
         raise LogDamaged(path, offset, "the last record was complete and is not what was written")
-    _wipe(path, content, offset, disk)
+    return True
 
 
 def _wipe(path: Path, content: bytes, offset: int, disk: Disk) -> None:

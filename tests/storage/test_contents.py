@@ -16,7 +16,7 @@ from raftcore.storage import LogDamaged, WriteAheadLog, recovery
 from raftcore.storage.segment import HEADER_BYTES
 from raftcore.types import EntryKind, HardState
 from tests.storage.disks import FailingDisk
-from tests.storage.logs import content, entry, open_log, run, snapshot, write
+from tests.storage.logs import content, entry, files, open_log, run, snapshot, write
 from tests.storage.test_compaction import drawn_append, drawn_compaction
 
 
@@ -140,6 +140,19 @@ def test_a_spoilt_one_is_made_again(
     assert opened(folder) == expected
     assert replayed == ["4", "2", "4"]
     assert path.read_bytes() == whole
+
+
+def test_none_is_written_for_a_log_whose_last_frame_is_damaged(folder: Path) -> None:
+    for path in folder.glob("*.contents"):
+        path.unlink()
+    path = folder / "0000000000000004.wal"
+    changed = bytearray(path.read_bytes())
+    changed[HEADER_BYTES + 100] ^= 1
+    path.write_bytes(changed)
+    before = files(folder)
+    with pytest.raises(LogDamaged):
+        opened(folder)
+    assert files(folder) == before
 
 
 def test_a_table_of_contents_hides_no_damage(folder: Path) -> None:

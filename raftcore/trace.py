@@ -242,12 +242,15 @@ def _named(kind: type) -> Iterator[tuple[str, type]]:
 
 
 _TYPES: dict[str, type] = dict(_named(Enum))
+_SCALARS = frozenset({int, str, bool, float, type(None)})
 
 
 def encode(value: Any) -> Any:
     """Convert a value to JSON data. A type that JSON lacks becomes an object whose `is` names the
     type.
     """
+    if type(value) in _SCALARS:
+        return value
     if isinstance(value, Enum):
         return {"is": type(value).__name__, "name": value.name}
     if is_dataclass(value):

@@ -35,7 +35,7 @@ seeded = settings(derandomize=True, max_examples=EXAMPLES, database=None)
 T = TypeVar("T")
 
 numbers = st.one_of(st.integers(0, 5), st.integers(0, NUMBER_MAX))
-# Printable text. With a filter instead, Hypothesis discards most values that hold several ids.
+# Printable text is drawn directly: a filter would discard many values that hold several ids.
 _PRINTABLE = st.characters(exclude_categories=("C", "Z"), include_characters=" ")
 ids = st.text(_PRINTABLE, min_size=1, max_size=255)
 

@@ -31,7 +31,7 @@ from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRende
 from raftdjango.consistency import local
 from raftdjango.node.bootstrap.decisions import PeerRefused
 from raftdjango.node.http.served import REQUEST_KEY, Switching
-from raftdjango.node.proposals.pending import Reason, Refusal
+from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.transport.calls import CONTENT_TYPE, PROTOCOL
 from raftdjango.node.transport.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.node.versions import versions
@@ -228,7 +228,7 @@ class MembersView(SignedView):
         join = self.verified_batch(request, served, members_only=False).join
         assert self.envelope is not None
         joining = self.envelope.sender
-        joined: Future[Applied | Refusal] = Future()
+        joined: Future[Applied | NodeRefusal] = Future()
         self.server.on_loop(
             lambda: served.membership.join(
                 joining.node_id, joining.incarnation, join, joined.set_result
@@ -237,8 +237,8 @@ class MembersView(SignedView):
         try:
             result = joined.result(JOIN_S)
         except TimeoutError:
-            result = Refusal(Reason.UNAVAILABLE, "the cluster did not let it in in time")
-        if isinstance(result, Refusal):
+            result = NodeRefusal(Reason.UNAVAILABLE, "the cluster did not let it in in time")
+        if isinstance(result, NodeRefusal):
             raise RequestRefused(HTTPStatus.CONFLICT, "not_let_in", result.message)
         return self.signed_response(
             request, served, Batch(join=Join(index=result.index, versions=versions()))

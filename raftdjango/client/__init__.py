@@ -5,7 +5,6 @@
 """
 
 from raftdjango.client.ids import proposal_ids
-from raftdjango.client.installed import check_installed
 from raftdjango.client.interface import INTERRUPTED, LockedOut, NodeClient, Outcome
 from raftdjango.client.registry import connect, use_client
 
@@ -14,7 +13,6 @@ __all__ = [
     "LockedOut",
     "NodeClient",
     "Outcome",
-    "check_installed",
     "connect",
     "proposal_ids",
     "use_client",

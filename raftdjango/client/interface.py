@@ -29,8 +29,6 @@ class Outcome:
     log_index: int
     winner_index: int = 0
     """After a conflict, a hint: the log index from which the local database shows the winner."""
-    final: bool = False
-    """Whether a conflict must reach the project's code, although a replay might succeed."""
 
 
 class NodeClient(Protocol):

@@ -27,8 +27,3 @@ def use_client(alias: str, factory: Callable[[], NodeClient] | None) -> None:
         _factories.pop(alias, None)
     else:
         _factories[alias] = factory
-
-
-def has_custom_clients() -> bool:
-    """Return whether `use_client` has replaced the default client of any alias."""
-    return bool(_factories)

@@ -28,10 +28,6 @@ TIMEOUT_STEP_S = 0.1
 class ConnectionLost(Exception):
     """The raftnode cannot be reached, has closed the connection, or did not answer in time."""
 
-    def __init__(self, message: str, *, timed_out: bool = False) -> None:
-        super().__init__(message)
-        self.timed_out = timed_out
-
 
 class Stream:
     """A connected socket that belongs to one process."""
@@ -48,7 +44,7 @@ class Stream:
             self._socket.connect(os.fspath(path))
         except OSError as error:
             self._socket.close()
-            raise ConnectionLost(str(error), timed_out=isinstance(error, TimeoutError)) from error
+            raise ConnectionLost(str(error)) from error
         self._poll = select.poll()
         self._poll.register(self._socket, select.POLLIN)
 
@@ -81,9 +77,7 @@ class Stream:
             self._socket.sendall(len(data).to_bytes(HEADER_BYTES, "big") + data)
         except TimeoutError as error:
             _reraise_if_from_signal(error)
-            raise ConnectionLost(
-                "the raftnode does not take the request", timed_out=True
-            ) from error
+            raise ConnectionLost("the raftnode does not take the request") from error
         except OSError as error:
             # The node may have sent a refusal before it closed, which says more than this error.
             return self._parting_answer(error)
@@ -124,7 +118,7 @@ class Stream:
             data = self._socket.recv(count)
         except TimeoutError as error:
             _reraise_if_from_signal(error)
-            raise ConnectionLost("the raftnode did not answer in time", timed_out=True) from error
+            raise ConnectionLost("the raftnode did not answer in time") from error
         except OSError as error:
             raise ConnectionLost(str(error)) from error
         if not data:

@@ -79,12 +79,6 @@ class Machines:
         return all(node.groups[GROUP].formation.is_complete for node in self.nodes.values())
 
 
-async def until(condition: Callable[[], object], timeout_s: float = 30.0) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 def on_machines(
     tmp_path: Path, scenario: Callable[[Machines], Coroutine[None, None, None]]
 ) -> None:

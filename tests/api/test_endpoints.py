@@ -14,7 +14,7 @@ import pytest
 import requests
 
 from raftdjango.api.authentication import StaffAuthentication
-from raftdjango.consistency.scopes import in_force
+from raftdjango.client.consistency_scopes import in_force
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.http.server import HttpServer, bind
 from raftdjango.node.transport.batches import encode_batch
@@ -157,7 +157,7 @@ class TestMessages:
     def test_a_peer_that_may_not_take_part_is_told_why_signed(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT], bootstrap_nodes=(("n1", "u1"), ("n2", "u2")))
-            n1.identity = PeerIdentity("n1", forming=b"other", incarnation=b"i" * 16)
+            n1.identity = PeerIdentity("n1", nodes_digest=b"other", incarnation=b"i" * 16)
             response = n1.post(body)
             assert refusal(response) == (403, "different_nodes")
             assert "{n1: u1, n2: u2}" in response.json()["detail"]

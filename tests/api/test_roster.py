@@ -18,8 +18,8 @@ from raftcore.messages import (
     TimeoutNow,
 )
 from raftdjango.entries import MemberRole
-from raftdjango.node.bootstrap.decisions import Forming, PeerRefused, forming_digest, sorted_nodes
-from raftdjango.node.startup_checks import MemberRow
+from raftdjango.node.bootstrap.decisions import Forming, PeerRefused, digest_of_nodes, sorted_nodes
+from raftdjango.node.members.table import MemberRow
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -65,8 +65,8 @@ def lets_in(host: Forming, guest: Forming, messages) -> set[bool]:
 
 def test_the_digest_is_of_the_sorted_list_and_the_group() -> None:
     backwards = dict(reversed(URLS.items()))
-    assert forming_digest("a", sorted_nodes(URLS)) == forming_digest("a", sorted_nodes(backwards))
-    assert forming_digest("a", sorted_nodes(URLS)) != forming_digest("b", sorted_nodes(URLS))
+    assert digest_of_nodes("a", sorted_nodes(URLS)) == digest_of_nodes("a", sorted_nodes(backwards))
+    assert digest_of_nodes("a", sorted_nodes(URLS)) != digest_of_nodes("b", sorted_nodes(URLS))
     slashed = {name: url + "/" for name, url in URLS.items()}
     assert sorted_nodes(slashed) == sorted_nodes(URLS)
 
@@ -251,3 +251,8 @@ def test_what_a_leader_proposes() -> None:
     }
     bind(n1, "n1", n1.identity.incarnation)
     assert [name for name, _ in n1.unbound()] == ["n2"]
+
+
+def test_the_digest_of_nodes_is_that_of_earlier_releases() -> None:
+    digest = digest_of_nodes("default", (("n1", "http://a"),))
+    assert digest.hex() == "68773426793347951580fe6aa98535ab"

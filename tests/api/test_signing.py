@@ -18,7 +18,7 @@ from raftdjango.node.transport.signing import (
 
 PATH = "/raft/v1/default/messages"
 BODY = b"a batch"
-N1 = PeerIdentity("n1", cluster=b"c" * 16, forming=b"f" * 16, incarnation=b"i" * 16)
+N1 = PeerIdentity("n1", cluster=b"c" * 16, nodes_digest=b"f" * 16, incarnation=b"i" * 16)
 N2 = replace(N1, node_id="n2", incarnation=b"j" * 16)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from raftcore.messages import AppendEntries, Heartbeat, HeartbeatResponse
 from raftcore.types import Entry, EntryKind
-from raftdjango.node.http.wire import Answer, exchange
+from raftdjango.node.http.wire import HttpReply, exchange
 from raftdjango.node.transport import links, stream
 from raftdjango.node.transport.batches import cut, encode_batch
 from raftdjango.node.transport.calls import PROTOCOL
@@ -47,7 +47,7 @@ class Peer:
         self.caller = Caller(node)
         self.counter = 0
 
-    async def open(self, lane: str = "control", **headers: str) -> Answer:
+    async def open(self, lane: str = "control", **headers: str) -> HttpReply:
         self.reader, self.writer = await asyncio.open_connection(*self.node.server.address)
         path, body = f"{PATH}/{lane}", encode_batch([])
         given = {
@@ -161,8 +161,8 @@ def too_long(peer: Peer) -> bytes:
 
 def of_another_cluster(peer: Peer) -> bytes:
     peer.node.forming.has_formed(b"X" * 16, dict(peer.node.forming.nodes))
-    forming = peer.caller.identity.forming
-    told = NodeIdentity(cluster=b"Y" * 16, nodes_digest=forming)
+    digest = peer.caller.identity.nodes_digest
+    told = NodeIdentity(cluster=b"Y" * 16, nodes_digest=digest)
     return peer.frame(encode_batch([HEARTBEAT]) + Batch(identity=told).SerializeToString())
 
 

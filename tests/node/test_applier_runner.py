@@ -20,7 +20,8 @@ from raftdjango.node.limits import (
 from raftdjango.node.raft.applier_runner import ApplierRunner
 from raftdjango.system_tables.schema import AppliedState
 from tests.node.loops import Clock, Loop
-from tests.node.nodes import PATIENCE_S, wait_until
+from tests.node.nodes import PATIENCE_S
+from tests.waiting import wait_until
 
 LARGE = b"x" * (APPLY_HERE_BYTES_MAX + 1)
 

@@ -25,8 +25,8 @@ from tests.node.nodes import (
     command,
     insert,
     make_table,
-    wait_until,
 )
+from tests.waiting import wait_until
 
 
 @pytest.fixture

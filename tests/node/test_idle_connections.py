@@ -16,8 +16,8 @@ from tests.node.nodes import (
     insert,
     lock,
     make_table,
-    wait_until,
 )
+from tests.waiting import wait_until
 
 
 @pytest.fixture

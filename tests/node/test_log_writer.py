@@ -14,7 +14,8 @@ from raftcore.types import Entry, EntryKind, HardState
 from raftdjango.node.limits import LOG_HERE_BYTES_MAX, LOG_HERE_ENTRIES_MAX, LOG_HERE_S
 from raftdjango.node.raft.log_writer import LogWriter
 from tests.node.loops import Clock, Loop
-from tests.node.nodes import PATIENCE_S, wait_until
+from tests.node.nodes import PATIENCE_S
+from tests.waiting import wait_until
 
 LARGE = b"x" * (LOG_HERE_BYTES_MAX + 1)
 

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING
 from raftcore.messages import AppendEntries, Heartbeat, PreVote, RequestVote, TimeoutNow
 from raftdjango.entries import FormCluster, MemberRole, member_name
 from raftdjango.node.data_dir import sync_folder
-from raftdjango.node.startup_checks import MemberRow
+from raftdjango.node.members.table import MemberRow
 from raftdjango.node.transport.signing import PeerIdentity
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def sorted_nodes(nodes: Mapping[str, str] | Iterable[tuple[str, str]]) -> Nodes:
     return tuple(sorted((node_id, url.rstrip("/")) for node_id, url in pairs))
 
 
-def forming_digest(group: str, nodes: Nodes) -> bytes:
+def digest_of_nodes(group: str, nodes: Nodes) -> bytes:
     """Return 16 bytes that are equal on all nodes that would form the same cluster."""
     text = json.dumps(["raftdjango forming 1", group, nodes], separators=(",", ":"))
     return hashlib.blake2b(text.encode(), digest_size=16).digest()
@@ -84,8 +84,8 @@ def configured_identity(
     group: str, node_id: str, nodes: Mapping[str, str], incarnation: bytes, cluster_id: bytes = b""
 ) -> PeerIdentity:
     """Return the identity of a node that knows its peers only from its `NODES` setting."""
-    digest = forming_digest(group, sorted_nodes(nodes))
-    return PeerIdentity(node_id, cluster=cluster_id, forming=digest, incarnation=incarnation)
+    digest = digest_of_nodes(group, sorted_nodes(nodes))
+    return PeerIdentity(node_id, cluster=cluster_id, nodes_digest=digest, incarnation=incarnation)
 
 
 def removed(node_id: str) -> str:
@@ -168,7 +168,7 @@ class Forming:
             self.identity,
             cluster=cluster_id,
             logged=b"",
-            forming=forming_digest(self.group, formed),
+            nodes_digest=digest_of_nodes(self.group, formed),
         )
 
     def has_logged(self, cluster_id: bytes) -> None:
@@ -269,7 +269,7 @@ class Forming:
             raise self._not_a_member(peer)
         if member is not None and member.incarnation not in (b"", peer.incarnation):
             raise PeerRefused("other_incarnation", _other_incarnation(peer.node_id))
-        if peer.forming != me.forming and not (me.cluster and peer.cluster):
+        if peer.nodes_digest != me.nodes_digest and not (me.cluster and peer.cluster):
             self._met_other_cluster = self._met_other_cluster or bool(peer.cluster)
             if self.is_left_out:
                 raise PeerRefused(

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from raftcore.storage.protocol import LogStore
     from raftcore.types import Entry
     from raftdjango.applier import Applied, Applier
-    from raftdjango.node.startup_checks import MemberRow
+    from raftdjango.node.members.table import MemberRow
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -56,7 +56,7 @@ class PeerIdentity:
     """The cluster id in the node's database. Empty until the node has applied that entry."""
     logged: bytes = b""
     """A cluster id that is in the node's log but not applied yet. Otherwise empty."""
-    forming: bytes = b""
+    nodes_digest: bytes = b""
     """The digest of the nodes with which the cluster was, or would be, bootstrapped."""
     incarnation: bytes = b""
     """The random id of the node's data directory."""
@@ -127,7 +127,7 @@ def _parties(sender: PeerIdentity, receiver: str, boot: bytes, receiver_boot: by
         quote(receiver, safe=""),
         sender.cluster.hex() or "-",
         sender.logged.hex() or "-",
-        sender.forming.hex() or "-",
+        sender.nodes_digest.hex() or "-",
         sender.incarnation.hex() or "-",
         boot.hex(),
         receiver_boot.hex() or "-",

@@ -122,7 +122,7 @@ class PeerStream(asyncio.Protocol):
         if identity is not self._sent_identity:
             self._sent_identity = identity
             update = NodeIdentity(
-                cluster=identity.cluster, logged=identity.logged, nodes_digest=identity.forming
+                cluster=identity.cluster, logged=identity.logged, nodes_digest=identity.nodes_digest
             )
             # Protobuf merges concatenated messages into one.
             batch += Batch(identity=update).SerializeToString()
@@ -194,7 +194,7 @@ class PeerStream(asyncio.Protocol):
                     self._sender,
                     cluster=update.cluster,
                     logged=update.logged,
-                    forming=update.nodes_digest,
+                    nodes_digest=update.nodes_digest,
                 )
             if batch.HasField("fragment"):
                 items = self._assembly.add(batch.fragment)

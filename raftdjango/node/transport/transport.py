@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, get_args
 from raftcore.messages import Message
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.bootstrap.decisions import NO_MEMBER, PeerRefused
-from raftdjango.node.startup_checks import MemberRow
+from raftdjango.node.members.table import MemberRow
 from raftdjango.node.transport.batches import (
     OVERHEAD_BYTES,
     Assembly,

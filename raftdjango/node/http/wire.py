@@ -28,9 +28,6 @@ class HttpReply(NamedTuple):
     """The bytes that followed the response. After an upgrade they belong to the new protocol."""
 
 
-Answer = HttpReply
-
-
 async def next_event(http: h11.Connection, reader: StreamReader, writer: StreamWriter) -> Any:
     """Read until h11 has the next event, and return it. Raise `h11.RemoteProtocolError`."""
     while (event := http.next_event()) is h11.NEED_DATA:

@@ -62,8 +62,6 @@ class NodeRefusal:
     message: str
 
 
-Refusal = NodeRefusal
-
 OWN_TIMEOUT_S = 10.0
 """The timeout of the node's own proposals. If one is still needed then, it is proposed again."""
 

@@ -109,7 +109,7 @@ class Record:
 
 
 def register_site(node_folder: Path, file: str = SITE_FILE) -> None:
-    """Record this process in a node's folder, so that `started_by_hand` can find it."""
+    """Note this process in a node's folder, so that `started_by_hand` can find it."""
     node_folder.mkdir(parents=True, exist_ok=True)
     kind = file.removesuffix(".json")
     process = Recorded.of(f"{node_folder.name} {kind}", os.getpid())

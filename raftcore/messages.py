@@ -147,7 +147,7 @@ class Removed:
 
     term: int
     member: NodeId
-    """The sender's name."""
+    """The node id of the sender, not of the removed node."""
 
 
 @dataclass(frozen=True, slots=True)

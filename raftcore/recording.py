@@ -162,7 +162,7 @@ class _Recorder:
         return call
 
     def look(self) -> None:
-        """Record the state if it has changed."""
+        """Record the node's `State` if it has changed since it was last recorded."""
         state = _state_of(self._core)
         if state != self._last:
             self._last = state

@@ -147,7 +147,7 @@ def on_pre_vote(node: Node, message: PreVote) -> None:
 
 
 def on_pre_vote_response(node: Node, message: PreVoteResponse) -> None:
-    """Count an answer to this node's own pre-vote."""
+    """Count a response to this node's pre-vote, and campaign once a quorum has granted it."""
     if message.granted:
         if node.role is not Role.PRE_CANDIDATE or message.term != node.current_term + 1:
             return

@@ -164,7 +164,7 @@ def _on_refusal(
 def _send_updates(
     node: Node, leader_state: LeaderState, member: NodeId, progress: Progress, through: int
 ) -> None:
-    """Send entries up to `through`, and the commit index."""
+    """Send a follower the entries up to `through` and the current commit index."""
     committed = node.log.commit_index
     before = progress.next_index, progress.commit_sent
     _send_entries(node, member, progress, through, committed)

@@ -64,7 +64,6 @@ class RaftLog:
     ) -> None:
         last_index = reader.last_index
         snapshot = _checked_snapshot(reader)
-        """The metadata of the newest snapshot that this node has taken or installed."""
         if not reader.first_index - 1 <= applied_index <= last_index:
             raise InvariantViolation(
                 f"Applied up to {applied_index}, but the log holds {reader.first_index} to "
@@ -78,7 +77,7 @@ class RaftLog:
         """The last index that is durable on this node."""
         self.commit_index = max(applied_index, snapshot.index if snapshot else 0)
         self.snapshot = snapshot
-        """The newest snapshot of this log, or the one it began with."""
+        """The metadata of the newest snapshot that this node has taken or installed."""
         self.first_index = reader.first_index
         """The index of the oldest entry that can be sent. Sending an entry requires the term of its
         predecessor.

@@ -18,7 +18,7 @@ class ReadRound:
 
     sequence: int
     index: int
-    """The commit index when the heartbeat was sent."""
+    """The read index, which is the leader's commit index when it sent the heartbeat."""
     here: list[int]
     forwarded: dict[NodeId, int]
 

@@ -49,7 +49,7 @@ class Recovered:
     index: LogIndex = field(default_factory=LogIndex)
     hard_state: HardState = field(default_factory=HardState)
     chain: int = 0
-    """The crc of the last frame."""
+    """The CRC of the last frame read, which the next frame must repeat as `previous`."""
     sequence: int = FIRST_SEQUENCE - 1
     """The number of the newest segment with a header, or one less than the first segment's number
     if none has a header.

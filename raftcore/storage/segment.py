@@ -115,7 +115,7 @@ class Header:
     first_index: int
     """The index of the next entry to be written at the time when the segment was begun."""
     chain: int
-    """The crc of the last frame before this segment."""
+    """The CRC of the previous segment's last frame, which links the two segments."""
     seal: Seal
 
     def encode(self) -> bytes:

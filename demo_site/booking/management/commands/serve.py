@@ -19,7 +19,7 @@ from django.core.wsgi import get_wsgi_application
 
 from demo_site.layout import current_layout, demo_folder
 from demo_site.processes import SITE_FILE, register_site
-from raftdjango.client import connect
+from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 
@@ -87,7 +87,7 @@ def catch_up() -> None:
     """Wait until this node has applied all committed writes, so that its first page is up
     to date."""
     for alias in replicated_aliases():
-        client = connect(alias)
+        client = SocketClient(alias)
         try:
             client.refresh(timeout_s=CATCH_UP_TIMEOUT_S)
         except ReplicationError as error:

@@ -62,7 +62,3 @@ def _user_name(user: int) -> str:
         return pwd.getpwuid(user).pw_name
     except KeyError:  # In a container users often have no names.
         return f"user {user}"
-
-
-closed = first_inaccessible
-explained = why_inaccessible

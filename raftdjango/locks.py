@@ -17,11 +17,12 @@ import os
 import threading
 import time
 from contextlib import ContextDecorator
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction
 from django.db import Error, connections, router, transaction
 
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost, LockNotAcquired
 from raftdjango.models import LockPlace, NamedLock
@@ -164,13 +165,11 @@ class HeldLock:
         """Take the write lock and only then read the time, so that the wait does not shorten a
         lease.
         """
-        connection: Any = connections[self.using]
-        connection.replication.transaction.take_lock()
+        replication_of(connections[self.using]).transaction.take_lock()
         return self._now_ms()
 
     def _now_ms(self) -> int:
-        connection: Any = connections[self.using]
-        return int(connection.replication.client.cluster_time_ms())
+        return replication_of(connections[self.using]).client.cluster_time_ms()
 
 
 class lock(ContextDecorator):  # noqa: N801 - used as a function
@@ -323,8 +322,8 @@ def leader_only(function: Callable[P, R]) -> Callable[P, R | None]:
 
 def leads(using: str | None = None) -> bool:
     """Return whether this machine's node is the leader, as a majority has just confirmed."""
-    connection: Any = connections[database_of_locks(using)]
-    client, timeout_s = connection.replication.client, get_settings().commit_timeout_s
+    client = replication_of(connections[database_of_locks(using)]).client
+    timeout_s = get_settings().commit_timeout_s
     before = client.status(timeout_s=timeout_s)
     if before["leader"] != before["node"]:
         return False

@@ -17,6 +17,7 @@ from django.core import signing
 from django.db import connections
 from django.http import HttpResponse
 
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client.consistency_levels import at_least_level
 from raftdjango.client.own_writes import recording
 from raftdjango.conf import group_of, replicated_aliases
@@ -130,7 +131,7 @@ class ReadYourWritesMiddleware:
             source, applied_index = _local_position(alias)
             index = requested.get(source, 0)
             if index > applied_index:
-                replication = connections[alias].replication  # type: ignore[attr-defined]
+                replication = replication_of(connections[alias])
                 replication.freshness.reach(at_least_level(index, self.wait_s_max))
             if index:
                 seen[source] = index

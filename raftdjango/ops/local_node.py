@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
-from raftdjango.backends.sqlite3.commit import propose_body, raise_verdict
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.backends.sqlite3.verdicts import raise_verdict
 
 if TYPE_CHECKING:
     from raftdjango.client import NodeClient
@@ -15,12 +16,11 @@ if TYPE_CHECKING:
 
 def node_client(alias: str) -> NodeClient:
     """Return the client through which this thread's connection commits."""
-    client: NodeClient = connections[alias].replication.client  # type: ignore[attr-defined]
-    return client
+    return replication_of(connections[alias]).client
 
 
 def propose(alias: str, body: Body) -> int:
     """Commit one entry and return its log index, or raise the error of its verdict."""
-    outcome = propose_body(connections[alias].replication, body)  # type: ignore[attr-defined]
+    outcome = replication_of(connections[alias]).proposer.propose(body)
     raise_verdict(outcome)
     return int(outcome.log_index)

@@ -34,9 +34,9 @@ from raftdjango.node.data_dir import (
     write_identity,
 )
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.snapshots.uploaded import GivenFiles
-from raftdjango.node.startup_checks import read_members
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
 

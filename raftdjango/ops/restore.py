@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.applier import remove_database
-from raftdjango.backends.sqlite3.commit import raise_verdict
+from raftdjango.backends.sqlite3.verdicts import raise_verdict
 from raftdjango.client import proposal_ids
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command

@@ -257,7 +257,3 @@ def ago(milliseconds: int | None) -> str:
         }
     minutes = seconds // 60
     return ngettext("%(count)d minute ago", "%(count)d minutes ago", minutes) % {"count": minutes}
-
-
-ask = get_status
-members = member_statuses

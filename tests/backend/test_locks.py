@@ -14,7 +14,7 @@ from django.test import TestCase, TransactionTestCase
 from raftdjango.exceptions import LockLost, LockNotAcquired, TransactionConflict
 from raftdjango.locks import HeldLock, leader_only, lock
 from raftdjango.models import LockPlace, NamedLock
-from raftdjango.testing.consensus import InProcessClient
+from raftdjango.testing.cluster import InProcessClient
 from tests.backend.block_support import overtaken
 from tests.backend.helpers import elsewhere, together
 from tests.backend.models import Account

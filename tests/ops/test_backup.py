@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from raftdjango.applier import open_database
-from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, _Trigger, as_declared
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, as_declared
 from raftdjango.ops import backup
 from raftdjango.ops.backup import back_up
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.sql.create_trigger import CreateTrigger
 from tests.ops.databases import cluster_database, rows, stock_database
 
 SQL = "CREATE TRIGGER noted AFTER UPDATE ON shop_item{} BEGIN INSERT INTO shop_code VALUES (new.name, 1); END"
@@ -43,7 +44,7 @@ def test_a_backup_is_an_ordinary_database(database: Path, tmp_path: Path) -> Non
 @pytest.mark.parametrize("when", ["", " WHEN new.stock > 1 -- few\n", " FOR EACH ROW WHEN (1)"])
 def test_triggers_are_as_the_project_declared_them(when: str) -> None:
     declared = SQL.format(when)
-    assert CONDITION in (replicated := _Trigger(declared).with_condition())
+    assert CONDITION in (replicated := CreateTrigger(declared).with_condition(CONDITION))
     assert as_declared(replicated).split() == declared.split()
     assert as_declared(declared) == declared
 

@@ -9,14 +9,14 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db.utils import ConnectionHandler
 
-from raftdjango.client import registry
+from raftdjango.backends.sqlite3 import replication
 from raftdjango.conf import ENGINE
 
 
 @pytest.fixture
 def connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConnectionHandler:
     """Return connections to a database that, unlike those of the suite, is not in test mode."""
-    monkeypatch.setattr(registry, "_factories", {})
+    monkeypatch.setattr(replication, "substitutes", {})
     return ConnectionHandler({"default": {"ENGINE": ENGINE, "NAME": tmp_path / "db.sqlite3"}})
 
 

@@ -205,7 +205,7 @@ class SocketClient:
     def _request(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
         """Send a request and return the answer, one request at a time.
 
-        Other threads wait for their turn. A signal handler is refused, because it would wait for
+        Other threads simply wait. A signal handler is refused, because it would wait for
         the very thread that it has interrupted.
         """
         with self._lock:

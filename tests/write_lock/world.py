@@ -1,4 +1,4 @@
-"""Nodes without sockets, disks or clocks: their locks and proposals are the product's, and a test moves the time."""
+"""Nodes with the product's locks and proposals, but no sockets or disks. Tests move the time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SENT_BACK = Reason.LOCKED
 
 
 def deleting(*keys: int) -> WriteSet:
-    """A write of these notes."""
+    """Return a write-set that deletes these notes."""
     return WriteSet(1, (BlindDelete(NOTES, tuple((key,) for key in keys)),))
 
 
@@ -37,7 +37,7 @@ class World:
         """The ids of the entries, all of which are committed."""
         self.mail: list[tuple[str, str, Any]] = []
         self.carry: Callable[[str, str, Any], Any] = lambda sender, to, item: item
-        """What arrives of a message; None if it is lost."""
+        """Returns a message as it arrives, or None if it is lost."""
         self.nodes = {name: Node(self, name) for name in NAMES}
         self.elect("n1")
 
@@ -54,7 +54,7 @@ class World:
         self.settle()
 
     def silence(self, *names: str) -> None:
-        """Lose all that these nodes say, and nothing else."""
+        """Lose every message that these nodes send, and no other."""
         self.carry = lambda sender, to, item: None if sender in names else item
 
     def settle(self) -> None:
@@ -90,7 +90,7 @@ class Node:
         self.told: dict[bytes, LockState] = {}
         """The last answer to each transaction, unless that said to go on waiting."""
         self.why: dict[bytes, str] = {}
-        """What each transaction was last told that it waits for."""
+        """The reason for waiting that each transaction last received."""
         self.ends: dict[bytes, int | Reason] = {}
         """The index of each proposal, or why it has none."""
         self._again: list[LockRequest] = []
@@ -122,7 +122,7 @@ class Node:
 
     def ask(self, take: LockRequest, timeout_s: float = 60.0) -> None:
         def told(state: LockState) -> None:
-            assert take.proposal_id not in self.told, "told twice"
+            assert take.proposal_id not in self.told, "answered twice"
             if state.waiting:
                 self.why[take.proposal_id] = state.why
                 self._again.append(take)
@@ -171,7 +171,7 @@ class Node:
             self.proposals.on_forward_answer(item)
 
     def apply(self) -> bool:
-        """Let waiting workers ask again, and apply the log; return whether there was anything to do."""
+        """Let waiting workers ask again, and apply the log. Return whether there was work."""
         again, self._again = self._again, []
         for take in again:
             self.ask(take)

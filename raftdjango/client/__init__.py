@@ -6,14 +6,11 @@
 
 from raftdjango.client.ids import proposal_ids
 from raftdjango.client.interface import INTERRUPTED, LockedOut, NodeClient, Outcome
-from raftdjango.client.registry import connect, use_client
 
 __all__ = [
     "INTERRUPTED",
     "LockedOut",
     "NodeClient",
     "Outcome",
-    "connect",
     "proposal_ids",
-    "use_client",
 ]

@@ -71,7 +71,7 @@ class Applying:
         self.loop = Loop()
         self.clock = Clock()
         self.applier = Applier(self.clock)
-        self.told: list[int] = []
+        self.reported: list[int] = []
         self.faults: list = []
         self.runner = ApplierRunner(
             self.applier,
@@ -85,8 +85,8 @@ class Applying:
         self.runner.start()
 
     def on_applied(self, batch) -> None:
-        self.told += [applied.index for applied in batch.applied]
-        assert batch.last_index == self.told[-1]
+        self.reported += [applied.index for applied in batch.applied]
+        assert batch.last_index == self.reported[-1]
 
     def put(self, *indexes: int, data: bytes = b"x") -> None:
         self.runner.put(tuple(entry(index, data) for index in indexes))
@@ -99,7 +99,7 @@ class Applying:
 
     def hear(self, index: int) -> None:
         """Run the loop until it was told of this index."""
-        wait_until(lambda: self.loop.run() or self.told[-1:] == [index], f"index {index}")
+        wait_until(lambda: self.loop.run() or self.reported[-1:] == [index], f"index {index}")
 
     def end(self) -> bool:
         self.applier.gate.set()
@@ -121,7 +121,7 @@ def test_what_is_put_is_applied_and_told_at_once(applying):
     applying.put(1)
     applying.put(2, 3)
     assert applying.applier.here == [[1], [2, 3]]
-    assert applying.told == [1, 2, 3]
+    assert applying.reported == [1, 2, 3]
     assert applying.runner.pending_bytes == 0
 
 
@@ -138,7 +138,7 @@ def test_a_locked_database_goes_to_the_thread_and_nothing_is_lost_or_doubled(app
     applying.put(4)
     applying.loop.run()
     assert applying.applier.here == [[4]]
-    assert applying.told == [1, 2, 3, 4]
+    assert applying.reported == [1, 2, 3, 4]
 
 
 def test_a_fault_here_stops_for_good(applying):
@@ -152,7 +152,7 @@ def test_a_fault_here_stops_for_good(applying):
     assert applying.end()
     applying.loop.run()
     assert [str(fault) for fault in applying.faults] == ["disk full"]
-    assert applying.told == []
+    assert applying.reported == []
     assert (applying.applier.here, applying.applier.batches) == ([[1]], []), "nothing is skipped"
 
 
@@ -178,7 +178,7 @@ def test_nothing_is_applied_after_a_stop(applying):
     assert applying.end()
     applying.put(1)
     applying.loop.run()
-    assert applying.told == []
+    assert applying.reported == []
     assert (applying.applier.here, applying.applier.batches) == ([], [])
 
 
@@ -199,7 +199,7 @@ def test_what_is_much_goes_to_the_thread(applying, count, data, here):
     applying.put(*range(1, count + 1), data=data)
     applying.hear(count)
     assert len(applying.applier.here) == here
-    assert applying.told == list(range(1, count + 1))
+    assert applying.reported == list(range(1, count + 1))
 
 
 def test_nothing_overtakes_the_thread(applying):
@@ -210,13 +210,13 @@ def test_nothing_overtakes_the_thread(applying):
     wait_until(lambda: not applying.runner.pending_bytes, "both batches")
     # These are applied but not reported yet, so a later batch must not overtake them.
     applying.put(3)
-    assert applying.told == []
+    assert applying.reported == []
     applying.hear(3)
     assert applying.applier.here == []
     applying.put(4)
     applying.loop.run()
     assert applying.applier.here == [[4]], "all is told: the loop applies again"
-    assert applying.told == [1, 2, 3, 4]
+    assert applying.reported == [1, 2, 3, 4]
 
 
 def test_slow_work_goes_to_the_thread_and_comes_back_when_it_is_fast(applying):
@@ -247,7 +247,7 @@ def test_the_thread_gets_a_turn_for_the_checkpoint(applying):
     for index in range(1, last + 1):
         applying.put(index)
         applying.hear(index)
-    assert applying.told == list(range(1, last + 1))
+    assert applying.reported == list(range(1, last + 1))
     on_thread = [index for batch in applying.applier.batches for index in batch]
     assert len(on_thread) == 4
     assert on_thread[1] == on_thread[0] + 1, "what begins SQLite's log anew, too"
@@ -263,7 +263,7 @@ def test_everything_committed_is_applied_in_order_and_told_once(applying):
         applying.put(index, index + 1)
     applying.applier.gate.set()
     applying.hear(101)
-    assert applying.told == list(range(1, 102))
+    assert applying.reported == list(range(1, 102))
     assert [len(batch) for batch in applying.applier.batches] == [1, 100]
     assert applying.runner.pending_bytes == 0
 
@@ -274,7 +274,7 @@ def test_batches_are_bounded_by_count_and_bytes(applying):
     applying.put(*range(1, count + 1))
     applying.put(*range(count + 1, count + 6), data=b"x" * (APPLY_BATCH_BYTES_MAX // 2))
     applying.hear(count + 5)
-    assert applying.told == list(range(1, count + 6))
+    assert applying.reported == list(range(1, count + 6))
     sizes = [len(batch) for batch in applying.applier.batches]
     assert max(sizes) == APPLY_BATCH_ENTRIES_MAX
     assert sizes[-2:] == [2, 1]
@@ -287,7 +287,7 @@ def test_a_verdict_that_comes_while_others_are_told_is_told_too(applying):
 
     def more(batch) -> None:
         applying.on_applied(batch)
-        if applying.told == [1]:
+        if applying.reported == [1]:
             # The loop has made its last check of the queue when this batch finishes.
             done, applying.runner._done = applying.runner._done, Late(applying)
             assert not done
@@ -295,7 +295,7 @@ def test_a_verdict_that_comes_while_others_are_told_is_told_too(applying):
     applying.runner._on_applied = more
     applying.loop.run()
     applying.loop.run()
-    assert applying.told == [1, 2]
+    assert applying.reported == [1, 2]
     assert applying.applier.batches == [[1], [2]]
 
 
@@ -331,7 +331,7 @@ def test_a_locked_database_is_tried_again_from_where_it_stopped(applying):
     applying.put(1, 2, 3)
     applying.hear(3)
     assert applying.applier.batches == [[1, 2, 3], [2, 3]]
-    assert applying.told == [1, 2, 3]
+    assert applying.reported == [1, 2, 3]
     assert applying.faults == []
 
 
@@ -347,7 +347,7 @@ def test_a_fault_stops_for_good_after_telling_what_was_done(applying):
     applying.loop.run()
     assert applying.end()
     applying.loop.run()
-    assert applying.told == [1]
+    assert applying.reported == [1]
     assert applying.applier.batches == [[1, 2]], "the entry was not skipped"
 
 

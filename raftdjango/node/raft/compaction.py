@@ -1,6 +1,6 @@
 """Discards the beginning of the Raft log, in the background.
 
-Compaction makes no copy of the database, because the file itself stands for the discarded entries.
+No copy of the database is made, because the file itself stands for the discarded entries.
 An applied entry is kept while one of these needs it:
 
 * This node's database, until it is synced past the entry. SQLite's commits are not synced, because

@@ -315,7 +315,7 @@ class Lane:
         """The identity that this node sends with its messages."""
         return self._owner.identity
 
-    def take(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
+    def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
         """Pass items from the peer on to the transport, which may raise `PeerRefused`."""
         self._owner.take(sender, items)
 

@@ -52,7 +52,7 @@ class StreamOwner(Protocol):
     def identity(self) -> PeerIdentity:
         """The identity that this node sends with its messages."""
 
-    def take(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
+    def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
         """Handle items from the peer, or raise `PeerRefused` to end the stream."""
 
     def on_writable(self, stream: PeerStream) -> None:
@@ -202,7 +202,7 @@ class PeerStream(asyncio.Protocol):
                     return
             else:
                 items = decode_batch(batch)
-            self._owner.take(self._sender, items)
+            self._owner.deliver(self._sender, items)
         except PeerRefused as refusal:
             self.end(refusal.code, refusal.detail)
         except (DecodeError, Malformed) as error:

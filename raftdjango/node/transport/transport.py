@@ -231,7 +231,7 @@ class Transport:
             self._receiver.on_batch(member, allowed)
 
     def admit(self, sender: PeerIdentity, nodes: Nodes = ()) -> None:
-        """Raise `PeerRefused` unless `sender` may take part in the group.
+        """Raise `PeerRefused` unless `sender` may participate in the group.
 
         `nodes` is the sender's `NODES` setting, which only appears in the error message.
         """

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.startup import check_rights
+from raftdjango.node.startup_checks import check_rights
 from tests.harness import Cluster
 from tests.waiting import TIMEOUT_S, wait_until
 

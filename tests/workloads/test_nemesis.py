@@ -33,6 +33,8 @@ class Unmoved:
         self._applied += nemesis.MORE_ENTRIES
         return {"term": 1, "applied_index": self._applied, "commit_index": self._applied}
 
+    await_status = status
+
     def log_of(self, name: str) -> str:
         return ""
 

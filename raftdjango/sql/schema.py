@@ -76,13 +76,7 @@ class Column(NamedTuple):
 
         A column of type ANY counts as BLOB, because a STRICT table stores its values as they are.
         """
-        if "INT" in self.type:
-            return "INTEGER"
-        if any(word in self.type for word in ("CHAR", "CLOB", "TEXT")):
-            return "TEXT"
-        if "BLOB" in self.type or self.type in {"", "ANY"}:
-            return "BLOB"
-        return "REAL" if any(word in self.type for word in ("REAL", "FLOA", "DOUB")) else "NUMERIC"
+        return _affinity(self.type)
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,14 +203,20 @@ def describe(
 ) -> TableDefinition:
     """Return the definition of a table that `objects()` or `find_table_or_view()` has found."""
     rows = fetch_all(connection, f"PRAGMA {database}.table_xinfo({quote(table.name)})")
+    return _definition(table.name, table.sql, tuple(rows))
+
+
+@lru_cache(maxsize=1024)
+def _definition(name: str, sql: str, rows: tuple[tuple[Any, ...], ...]) -> TableDefinition:
+    """Build a definition from `table_xinfo`. Cached, since each new connection asks again."""
     all_columns = tuple(
-        Column(name, declared_type.upper(), default, key_rank, bool(hidden))
-        for _, name, declared_type, _, default, key_rank, hidden in rows
+        Column(column, declared_type.upper(), default, key_rank, bool(hidden))
+        for _, column, declared_type, _, default, key_rank, hidden in rows
     )
     columns = tuple(column for column in all_columns if not column.is_generated)
     ranked = sorted((column.key_rank, position) for position, column in enumerate(columns))
     key = tuple(position for key_rank, position in ranked if key_rank)
-    return TableDefinition(table.name, table.sql, all_columns, columns, key)
+    return TableDefinition(name, sql, all_columns, columns, key)
 
 
 def read_table(
@@ -270,6 +270,17 @@ def database_path(connection: sqlite3.Connection) -> str:
     """Return the path of the main database's file, or "" for a database in memory."""
     databases = fetch_all(connection, "PRAGMA database_list")
     return next(str(path) for _, name, path in databases if name == "main")
+
+
+@lru_cache(maxsize=1024)
+def _affinity(declared_type: str) -> str:
+    if "INT" in declared_type:
+        return "INTEGER"
+    if any(word in declared_type for word in ("CHAR", "CLOB", "TEXT")):
+        return "TEXT"
+    if "BLOB" in declared_type or declared_type in {"", "ANY"}:
+        return "BLOB"
+    return "REAL" if any(word in declared_type for word in ("REAL", "FLOA", "DOUB")) else "NUMERIC"
 
 
 def _is_of(types: Sequence[str]) -> str:

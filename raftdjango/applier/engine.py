@@ -158,9 +158,9 @@ class Applier:
         `apply_batch()`. This method makes no checkpoints, so the caller must also use
         `apply_batch()` from time to time.
         """
-        # This entry point spares the event loop the switch to the applier's thread and back. On
-        # three nodes that share two busy processors, one writer of single rows gets 18 to 20 % more
-        # commits from it, and eight writers get 7 % more.
+        # This entry point spares the event loop the switch to the applier's thread and back. With
+        # three nodes on two processors, one writer gets up to 15 % more commits from it (`create`
+        # 10 %, `atomic` 15 %), and up to 20 % on a busy machine. Eight writers get 4 to 7 % more.
         try:
             batch = small_batch(entries, self._machine.schema, self._machine.table_sql)
             if batch is None:

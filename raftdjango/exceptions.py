@@ -1,6 +1,6 @@
-"""What a replicated write can raise.  All are `django.db.OperationalError`.
+"""The errors of replicated reads and writes. All are subclasses of `django.db.OperationalError`.
 
-Constraint violations stay `django.db.IntegrityError`, as in any Django project.
+A violated constraint raises `django.db.IntegrityError`, as in any Django project.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ __all__ = [
 
 
 class ReplicationError(OperationalError):
-    """Base of everything that this package raises for a write or a read."""
+    """The base class of all errors that raftdjango raises for a read or a write."""
 
 
 class TransactionConflict(ReplicationError):
-    """Another transaction changed what this one had read; nothing was written.  Run it again."""
+    """Another transaction changed what this one had read. Nothing was written; run it again."""
 
     def __init__(
         self,
@@ -47,31 +47,36 @@ class TransactionConflict(ReplicationError):
         super().__init__(message)
         self.table = table
         self.key = key
-        """The primary key of the row, as it is stored: one value for each of its columns."""
+        """The primary key of the changed row as it is stored, with one value for each of its
+        columns.
+        """
         self.log_index = log_index
-        """A database that was applied up to this log index shows the change that came first."""
+        """A database that has applied the log up to this index shows the other transaction's
+        change.
+        """
         self.stale_read = stale_read
         """Whether a replay has found that an answer had changed."""
 
     @property
     def model(self) -> str | None:
-        """`app_label.Model` of the row; None where no model has its table, or no row is known."""
+        """The changed row's model as `app_label.Model`, or None if the row or its model
+        is unknown."""
         return model_label(self.table)
 
 
 class ConstraintConflict(TransactionConflict, IntegrityError):
-    """A constraint that held locally no longer held at the transaction's place in the log.
+    """A constraint held in the local transaction, but another transaction's write now violates it.
 
-    Code that catches `IntegrityError` (`get_or_create()`) works; `atomic_retry` retries it.
+    This is also an `IntegrityError`, so `get_or_create()` handles it. `atomic_retry` retries it.
     """
 
 
 class ClusterUnavailable(ReplicationError):
-    """No majority answered, or the write lock did not come, before the deadline.  Nothing was written."""
+    """No majority answered, or the write lock was not granted, in time. Nothing was written."""
 
 
 class CommitUncertain(ReplicationError):
-    """The deadline passed after the write had left this node: it may or may not have been made."""
+    """The deadline passed after the write had left this machine. It may or may not be applied."""
 
     def __init__(
         self,
@@ -80,21 +85,24 @@ class CommitUncertain(ReplicationError):
         *,
         resolver: Callable[[float], bool | None] | None = None,
     ) -> None:
-        # Both are arguments, so that pickle and others that copy an exception by its arguments keep both.
+        # Pickle and others copy an exception by its arguments, so the token has to be one.
         super().__init__(message, token)
         self.token = token
-        """Names the write, for `raftdjango.transaction.resolve()` in another process."""
+        """A text that names the write, for `raftdjango.transaction.resolve()` in another process.
+        """
         self._resolver = resolver
 
     def __str__(self) -> str:
         return str(self.args[0])
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """The resolver belongs to this process' connection; elsewhere the token is asked for."""
+        """Pickle the error without its resolver, which belongs to this process's connection."""
         return type(self), self.args, {**vars(self), "_resolver": None}
 
     def resolve(self, timeout_s: float = 30.0) -> bool | None:
-        """Ask again: True it was written, False it never will be, None still unknown."""
+        """Return True if the write was applied, False if it never will be, and None if still
+        unknown.
+        """
         if self._resolver is not None:
             return self._resolver(timeout_s)
         if not self.token:
@@ -105,23 +113,26 @@ class CommitUncertain(ReplicationError):
 
 
 class TransactionTooLarge(ReplicationError):
-    """The transaction's entry exceeds `TRANSACTION_BYTES_MAX`.  Nothing was written."""
+    """The transaction's entry exceeds `TRANSACTION_BYTES_MAX`. Nothing was written."""
 
 
 class MigrationLockLost(ReplicationError):
-    """Another `migrate` took the lock, which had run out, so this one's plan may be done already.
+    """This command's migration lock ran out, and another `migrate` has taken it.
 
-    The transaction wrote nothing.  To run it again does not help: `migrate` has to begin anew.
+    The transaction wrote nothing. The other command may have applied the same migrations, so
+    `migrate` has to start again and make a new plan.
     """
 
 
 class NotReplicable(ReplicationError):
-    """This statement or table cannot be replicated; the message names it and what to do."""
+    """A statement or table cannot be replicated. The message names it, and says what to do."""
 
 
 class LockLost(ReplicationError):
-    """Another process may have the lock by now; what the block has written is rolled back."""
+    """A named lock ran out, so another process may have it now. The open transaction is rolled
+    back.
+    """
 
 
 class LockNotAcquired(ReplicationError):
-    """Another process still had the lock at the end of the timeout."""
+    """Another process still had the named lock when the timeout ended."""

@@ -1,6 +1,8 @@
-"""Changes to Django's request handling that a replicated site needs, without settings.
+"""Patches Django's request handling for a replicated site. Importing this module applies the
+patches.
 
-Importing this module puts it in place.
+A failed save of a session is answered with 503, `ATOMIC_REQUESTS` defers the write lock for GET,
+HEAD and OPTIONS, and connections are closed after an ASGI request.
 """
 
 from __future__ import annotations
@@ -35,9 +37,9 @@ SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 def saving_sessions(process_response: ProcessResponse) -> ProcessResponse:
-    """`SessionMiddleware.process_response` that knows why a session was not saved.
+    """Wrap `SessionMiddleware.process_response` to answer 503 if the cluster cannot save a session.
 
-    Django takes every database error there for a session that was deleted, and answers 400.
+    Django takes every database error there for a deleted session, and answers 400.
     """
 
     @functools.wraps(process_response)
@@ -64,7 +66,7 @@ def saving_sessions(process_response: ProcessResponse) -> ProcessResponse:
 
 
 def _reason(error: BaseException | None) -> ReplicationError | None:
-    """What Django's error stands for; None where the session is really gone."""
+    """Return the replication error behind Django's, or None if the session is really gone."""
     while error is not None and not isinstance(error, ReplicationError):
         error = error.__context__
     return error
@@ -74,7 +76,7 @@ SessionMiddleware.process_response = saving_sessions(SessionMiddleware.process_r
 
 
 def reading_side_by_side(make_view_atomic: Callable[..., Any]) -> Callable[..., Any]:
-    """`BaseHandler.make_view_atomic` whose transactions are deferred for requests that are meant to only read."""
+    """Wrap `BaseHandler.make_view_atomic` so that safe requests get deferred transactions."""
 
     @functools.wraps(make_view_atomic)
     def made(self: BaseHandler, view: Callable[..., Any]) -> Any:
@@ -108,9 +110,9 @@ BaseHandler.make_view_atomic = reading_side_by_side(BaseHandler.make_view_atomic
 
 @receiver(request_finished)
 def close_after_asgi(sender: Any, **kwargs: Any) -> None:
-    """Close what an asynchronous server's request has opened, whatever `CONN_MAX_AGE` says.
+    """Close the replicated connections of an ASGI request, whatever `CONN_MAX_AGE` says.
 
-    There each request has a thread of its own, so no other would ever use or close its connections.
+    Each such request has its own thread, so no later request would use or close these connections.
     """
     if isinstance(sender, type) and issubclass(sender, ASGIHandler):
         aliases = replicated_aliases()

@@ -1,4 +1,4 @@
-"""The levels of freshness that a read can ask for."""
+"""Consistency levels, which say how fresh the snapshot of a read has to be."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ FORMS = "'local', 'linearizable', or 'bounded:' and a number of seconds, such as
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """What a view must show."""
+    """The writes that the snapshot of a read must show."""
 
     staleness_s: float = math.inf
-    """Everything that was committed at least so many seconds before the read."""
+    """It must show every write that was committed at least so many seconds before the read."""
     index: int = 0
-    """All up to this log index."""
+    """It must show the log up to this index."""
     timeout_s: float | None = None
-    """How long a read may wait for it; `COMMIT_TIMEOUT_S` if not given."""
+    """How long the read may wait for such a snapshot. None stands for `COMMIT_TIMEOUT_S`."""
 
     @property
     def is_local(self) -> bool:
-        """Any view will do."""
+        """Whether any snapshot satisfies this level."""
         return self.staleness_s == math.inf and not self.index
 
     def __str__(self) -> str:
@@ -35,7 +35,7 @@ class Level:
 
 
 def checked_timeout(timeout_s: float | None) -> float | None:
-    """The timeout of a level, if it is one."""
+    """Return the timeout, or raise an error if it is not a possible number of seconds."""
     if timeout_s is not None and not isinstance(timeout_s, int | float):
         raise TypeError(f"timeout_s is a number of seconds, not {timeout_s!r}.")
     if timeout_s is not None and not 0 < timeout_s <= SECONDS_MAX:
@@ -44,7 +44,7 @@ def checked_timeout(timeout_s: float | None) -> float | None:
 
 
 def bounded_level(seconds: float, timeout_s: float | None = None) -> Level:
-    """At most so old."""
+    """Return the level of reads that are at most `seconds` behind the cluster."""
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise TypeError(
             f"bounded() takes seconds first, not {seconds!r}: bounded(0.5), or for one database "
@@ -59,7 +59,7 @@ def bounded_level(seconds: float, timeout_s: float | None = None) -> Level:
 
 
 def at_least_level(index: int, timeout_s: float | None = None) -> Level:
-    """At least as new as this entry."""
+    """Return the level of reads that show the log up to `index`."""
     if isinstance(index, str):
         raise TypeError(
             f"at_least() takes a log index first, not {index!r}: at_least(index), or for one of several "
@@ -71,13 +71,13 @@ def at_least_level(index: int, timeout_s: float | None = None) -> Level:
 
 
 def linearizable_level(timeout_s: float | None = None) -> Level:
-    """Nothing acknowledged before the read is missing."""
+    """Return the level of reads that show every write that was acknowledged before them."""
     return Level(0.0, timeout_s=checked_timeout(timeout_s))
 
 
 @lru_cache(maxsize=16)
 def parse_level(text: str) -> Level:
-    """A level as `DEFAULT_CONSISTENCY` names it; `ValueError` for anything else."""
+    """Parse a value of `DEFAULT_CONSISTENCY`, or raise `ValueError`."""
     if text == "local":
         return Level()
     if text == "linearizable":

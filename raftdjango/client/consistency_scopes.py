@@ -17,7 +17,7 @@ from raftdjango.conf import get_settings
 
 
 class Scope:
-    """A level in force, and since when."""
+    """One level that is in force, with the time when it was entered and the scope around it."""
 
     __slots__ = ("alias", "entered_at", "level", "outer", "owner")
 
@@ -32,7 +32,7 @@ class Scope:
         self.owner = owner
         self.level = level
         self.alias = alias
-        """None: every replicated database."""
+        """The database to which the level applies. None stands for every replicated database."""
         self.entered_at = entered_at
         self.outer = outer
 
@@ -41,7 +41,7 @@ _innermost: ContextVar[Scope | None] = ContextVar("raftdjango_consistency", defa
 
 
 def in_force(alias: str) -> Scope | None:
-    """What reads of a database have to show; None where any view will do."""
+    """Return the scope that applies to reads of a database, or None if any snapshot will do."""
     scope = _innermost.get()
     while scope is not None and scope.alias is not None and scope.alias != alias:
         scope = scope.outer
@@ -70,9 +70,9 @@ def leave(owner: object) -> None:
 
 
 def _without(scope: Scope | None, owner: object) -> Scope | None:
-    """The scopes without the innermost of this owner's.
+    """Return the chain of scopes without the innermost one of this owner.
 
-    That need not be the innermost of all: a generator may leave its block while others are in theirs.
+    That need not be the innermost of all, since a generator may leave its scope inside another.
     """
     if scope is None or scope.owner is owner:
         return scope.outer if scope is not None else None

@@ -1,7 +1,7 @@
-"""Records which log entries a piece of code has made.
+"""Records which writes a piece of code has made, for `last_write()` and the middleware.
 
-Connections report here what they propose and with what result.  A context variable keeps the record through
-asgiref's threads and tasks.
+Connections report here what they propose, and with what result. Context variables carry the records
+through the threads and tasks of asgiref.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Record(dict[str, int]):
-    """By alias, the log index of the last entry made; and what became of what was proposed."""
+    """Maps each alias to the log index of the last write inside one `recording()`."""
 
     def __init__(self, outer: Record | None = None) -> None:
         super().__init__()
@@ -26,22 +26,22 @@ class Record(dict[str, int]):
         self.committed = False
         """Whether a transaction was applied."""
         self.undecided: set[bytes] = set()
-        """Proposals that are under way, or of which it is not known whether they were made."""
+        """The ids of the proposals that are under way, or whose outcome is unknown."""
 
     @property
     def may_have_written(self) -> bool:
-        """False only where nothing was committed, and nothing will be."""
+        """False only if it is certain that nothing was committed, and that nothing will be."""
         return self.committed or bool(self.undecided)
 
 
 _record: ContextVar[Record | None] = ContextVar("raftdjango_record", default=None)
 _last: ContextVar[Mapping[str, int]] = ContextVar("raftdjango_last_writes", default={})  # noqa: B039 - never changed
-"""By alias, as this task or thread has it: what it awaits in asgiref's threads is carried back to it."""
+"""The last write of this task or thread, by alias. asgiref copies it back from awaited threads."""
 
 
 @contextmanager
 def recording() -> Iterator[Record]:
-    """Note what is written meanwhile: here, or in a thread or task that asgiref or asyncio begins here."""
+    """Record the writes inside, including those of threads and tasks that are started there."""
     record = Record(_record.get())
     token = _record.set(record)
     try:
@@ -59,7 +59,7 @@ def _records() -> Iterator[Record]:
 
 @contextmanager
 def proposing(proposal_id: bytes) -> Iterator[None]:
-    """What is proposed within is undecided until it is known what became of it."""
+    """Mark a proposal as undecided until the code inside has learnt its outcome."""
     records = list(_records())
     for record in records:
         record.undecided.add(proposal_id)
@@ -68,7 +68,7 @@ def proposing(proposal_id: bytes) -> Iterator[None]:
     except (ClusterUnavailable, TransactionTooLarge, LockedOut):
         _decided(records, proposal_id)
         raise
-    # After any other error (`CommitUncertain`, an interruption) it may have been made.
+    # After any other error, such as `CommitUncertain` or an interruption, it stays undecided.
     _decided(records, proposal_id)
 
 
@@ -78,19 +78,19 @@ def _decided(records: list[Record], proposal_id: bytes) -> None:
 
 
 def note_commit() -> None:
-    """A transaction was applied."""
+    """Record that a transaction was applied."""
     for record in _records():
         record.committed = True
 
 
 def note_write(alias: str, log_index: int) -> None:
-    """A connection has made an entry."""
+    """Record the log index of a write-set that a connection has proposed."""
     for record in _records():
         record[alias] = max(log_index, record.get(alias, 0))
     _last.set({**_last.get(), alias: log_index})
 
 
 def last_noted(alias: str) -> int:
-    """Log index of the last entry that this task or thread, or what it awaited, has made; or 0."""
+    """Return the log index of the last write of this task or thread, or 0 if it has made none."""
     record = _record.get()
     return max(_last.get().get(alias, 0), record.get(alias, 0) if record is not None else 0)

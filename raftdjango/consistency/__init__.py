@@ -1,6 +1,6 @@
-"""How fresh reads have to be: as a context manager, a decorator, a queryset, or by setting.
+"""Lets a project ask for fresh reads, with a context manager, a decorator or a queryset.
 
-Reads are local unless something here says otherwise.  See docs/ref/consistency.md.
+By default a read shows whatever this machine has applied. See docs/ref/consistency.md.
 """
 
 from raftdjango.client.consistency_levels import Level

@@ -1,4 +1,4 @@
-"""Querysets with a level of freshness of their own."""
+"""Querysets that carry a consistency level of their own."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ M = TypeVar("M", bound=models.Model)
 
 
 class ConsistentQuerySet(models.QuerySet[M]):
-    """`.linearizable()`, `.bounded(seconds)`, `.at_least(index)` and `.local()`.
+    """A queryset with `.linearizable()`, `.bounded(seconds)`, `.at_least(index)` and `.local()`.
 
-    What is fetched along with the rows, by `prefetch_related()`, is as fresh.  As a part of another
-    query it is not evaluated, so that what it asks for would be forgotten: an error.
+    The level also applies to the queries of `prefetch_related()`. Using such a queryset inside
+    another query is an error, since it would not be evaluated and its level would be ignored.
     """
 
     _level: Level | None = None
 
     def linearizable(self, *, timeout_s: float | None = None) -> Self:
-        """Shows all that was acknowledged before it is evaluated."""
+        """Show every write that was acknowledged before the queryset is evaluated."""
         return self._at(linearizable_level(timeout_s))
 
     def bounded(self, seconds: float, *, timeout_s: float | None = None) -> Self:
-        """Shows all that was acknowledged so many seconds before it is evaluated, or earlier."""
+        """Show every write that was acknowledged at least `seconds` before the evaluation."""
         return self._at(bounded_level(seconds, timeout_s))
 
     def at_least(self, index: int, *, timeout_s: float | None = None) -> Self:
-        """Shows the database as of this log index, or later."""
+        """Show the log at least up to this index."""
         return self._at(at_least_level(index, timeout_s))
 
     def local(self) -> Self:
-        """Shows what this machine has, at once."""
+        """Show what this machine has applied, without waiting."""
         return self._at(Level())
 
     def _at(self, level: Level) -> Self:
@@ -64,7 +64,6 @@ class ConsistentQuerySet(models.QuerySet[M]):
     # -- parts of other queries -----------------------------------------------------------------
 
     def resolve_expression(self, *args: Any, **kwargs: Any) -> Any:
-        """As Django has it."""
         _check_part(self, None)
         return super().resolve_expression(*args, **kwargs)
 
@@ -95,12 +94,11 @@ class ConsistentQuerySet(models.QuerySet[M]):
                 super()._fetch_all()
 
     def iterator(self, *args: Any, **kwargs: Any) -> Iterator[Any]:
-        """As Django has it."""
         rows = super().iterator(*args, **kwargs)
         return rows if self._level is None else self._advanced(rows)
 
     def _advanced(self, rows: Iterator[Any]) -> Iterator[Any]:
-        # Between two rows the caller's own reads are not this query's business.
+        # The level must not apply to the caller's own reads between two rows.
         end = object()
         while True:
             with self._consistency:
@@ -110,7 +108,6 @@ class ConsistentQuerySet(models.QuerySet[M]):
             yield row
 
     async def aiterator(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        """As Django has it."""
         rows = super().aiterator(*args, **kwargs)
         if self._level is None:
             async for row in rows:
@@ -132,31 +129,26 @@ class ConsistentQuerySet(models.QuerySet[M]):
             return method(*args, **kwargs)
 
     def aggregate(self, *args: Any, **kwargs: Any) -> Any:
-        """As Django has it."""
         return self._consistently("aggregate", args, kwargs)
 
     def count(self) -> int:
-        """As Django has it."""
         return int(self._consistently("count", (), {}))
 
     def exists(self) -> bool:
-        """As Django has it."""
         return bool(self._consistently("exists", (), {}))
 
     def contains(self, obj: Any) -> bool:
-        """As Django has it."""
         return bool(self._consistently("contains", (obj,), {}))
 
     def explain(self, *args: Any, **kwargs: Any) -> Any:
-        """As Django has it."""
         return self._consistently("explain", args, kwargs)
 
     def update(self, **kwargs: Any) -> int:
-        """As Django has it; which rows it finds is a read."""
+        """Update the rows, which are found under this queryset's level."""
         return int(self._consistently("update", (), kwargs))
 
     def delete(self) -> Any:
-        """As Django has it; which rows it finds is a read."""
+        """Delete the rows, which are found under this queryset's level."""
         return self._consistently("delete", (), {})
 
     # Django marks these, so that templates and related managers do not call or offer them.
@@ -175,4 +167,4 @@ def _check_part(part: Any, whole: Level | None) -> None:
 
 
 class ConsistentManager(models.Manager.from_queryset(ConsistentQuerySet)):  # type: ignore[misc]
-    """A manager of such querysets: `objects = ConsistentManager()`."""
+    """A manager whose querysets are `ConsistentQuerySet`s: `objects = ConsistentManager()`."""

@@ -1,7 +1,6 @@
-"""Where a level is in force: blocks and functions, nested, for one database or all.
+"""The context managers and decorators that put a consistency level in force, and `last_write()`.
 
-Kept in a context variable, so that it holds in the threads and tasks that asgiref and asyncio carry
-on in.  Nothing here reads or waits: connections ask `in_force` before they take a view.
+Nothing here waits. The backend does, before it takes a snapshot (`backends/sqlite3/freshness.py`).
 """
 
 from __future__ import annotations
@@ -34,9 +33,10 @@ R = TypeVar("R")
 
 
 class Consistency:
-    """What `linearizable()`, `bounded()`, `at_least()` and `local()` return: a context manager and a decorator.
+    """A context manager and decorator that puts one consistency level in force.
 
-    Several threads may enter one at once, since it has no state but its level.
+    `linearizable()`, `bounded()`, `at_least()` and `local()` return one. Several threads may be
+    inside the same object at once.
     """
 
     def __init__(self, level: Level, using: str | None = None) -> None:
@@ -44,17 +44,15 @@ class Consistency:
         self.using = using
 
     def __enter__(self) -> Self:
-        """From here on, in this block."""
         self._check()
         consistency_scopes.enter(self.level, self.using, self)
         return self
 
     def __exit__(self, *exc: object) -> None:
-        """This block's level is in force no more."""
         consistency_scopes.leave(self)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Have a function, or coroutine function, run in such a block."""
+        """Wrap a function or coroutine function so that it runs under this level."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             name = getattr(function, "__qualname__", function)
             raise TypeError(
@@ -98,7 +96,7 @@ def linearizable(using: str | None = None, *, timeout_s: float | None = None) ->
 def linearizable(
     using: Callable[..., Any] | str | None = None, *, timeout_s: float | None = None
 ) -> Any:
-    """Each read shows all that was acknowledged, by whatever node, before it began."""
+    """Have each read show every write that any machine acknowledged before the read began."""
     if callable(using):
         return Consistency(linearizable_level())(using)
     return Consistency(linearizable_level(timeout_s), using)
@@ -107,14 +105,14 @@ def linearizable(
 def bounded(
     seconds: float, using: str | None = None, *, timeout_s: float | None = None
 ) -> Consistency:
-    """Each read shows all that was acknowledged so many seconds before it began, or earlier."""
+    """Have each read show every write that was acknowledged at least `seconds` before it began."""
     return Consistency(bounded_level(seconds, timeout_s), using)
 
 
 def at_least(
     index: int, using: str | None = None, *, timeout_s: float | None = None
 ) -> Consistency:
-    """Each read shows the database as of this log index, or later; see `last_write()`."""
+    """Have each read show the log at least up to `index`, as `last_write()` has returned it."""
     return Consistency(at_least_level(index, timeout_s), using)
 
 
@@ -123,17 +121,17 @@ def local(using: Callable[P, R], /) -> Callable[P, R]: ...
 @overload
 def local(using: str | None = None) -> Consistency: ...
 def local(using: Callable[..., Any] | str | None = None) -> Any:
-    """Reads show what this machine has, without waiting for the cluster."""
+    """Have reads show what this machine has applied, without waiting for the cluster."""
     if callable(using):
         return Consistency(Level())(using)
     return Consistency(Level(), using)
 
 
 def last_write(using: str | None = None) -> int:
-    """Log index of the last write of this thread or task, and what it awaited; 0 if there was none.
+    """Return the log index of the last write of this thread or task, or 0 if it has made none.
 
-    Hand it to the process that is to see that write on another machine: `with at_least(index): ...`.  What another
-    task wrote (of `asyncio.gather()`, say) is known to that task: take it there.
+    A process on another machine sees that write inside `at_least(index)`. Writes of awaited code
+    count, but those of other tasks, such as in `asyncio.gather()`, do not: call this in that task.
     """
     alias = using
     if alias is None:
@@ -143,5 +141,5 @@ def last_write(using: str | None = None) -> int:
                 "A log index belongs to one database. Say which: last_write(using=...)."
             )
         (alias,) = aliases
-    # The connection is asked where this thread's writes were made in other contexts.
+    # The connection knows writes that this thread has made in other contexts.
     return last_noted(alias) or int(connections[alias].replication.last_index)  # type: ignore[attr-defined]

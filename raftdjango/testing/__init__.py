@@ -1,8 +1,8 @@
-"""For tests: the consensus in the test's own process.
+"""Test mode: a project's tests run against a cluster of one inside their own process.
 
-Django's test runner needs nothing of this by name: a test database of this package's `ENGINE` is
-switched over when it is made.  `TEST = {"VERIFY": True}` in `DATABASES` has each write compared with
-what the applier made of it.
+A project imports nothing for that. Django's test runner creates each test database through
+`creation.py`, which switches the database over. With `TEST = {"VERIFY": True}` in `DATABASES`, the
+applier compares the result of each write with what the worker saw. `faults.py` makes commits fail.
 """
 
 from __future__ import annotations

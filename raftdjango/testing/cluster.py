@@ -1,11 +1,8 @@
-"""A cluster of one inside the test's own process: no node, no sockets, the real applier.
+"""A cluster of one inside the test's own process, with the real applier and no raftnode or socket.
 
-Every proposal is encoded, decoded and applied by `raftdjango.applier` through a second connection to
-the same file, one at a time; inside Django's `TestCase`, on the test's own connection.  So tests
-exercise the whole way of a write except for the network.
-
-In verify mode each write-set carries a digest of the tables it touches, and the applier compares:
-whatever capture had missed fails the test that wrote it.
+Every proposal is encoded, decoded and applied, one at a time, through a second connection to the
+same file. So a test exercises the whole way of a write except for the network. Inside Django's
+`TestCase` the entry is applied on the test's own connection instead (`testcase.py`).
 """
 
 from __future__ import annotations
@@ -47,7 +44,7 @@ APPLIED_INDEX_SQL = "SELECT applied_index FROM main.raftdjango_state"
 
 
 class InProcessCluster:
-    """The log and the applier of one database file in this process."""
+    """The leader and the applier of one test database."""
 
     _all: ClassVar[dict[tuple[int, str], InProcessCluster]] = {}
     _allowed: ClassVar[set[str]] = set()
@@ -68,14 +65,14 @@ class InProcessCluster:
 
     @classmethod
     def allow(cls, path: str) -> None:
-        """Make a file a test database: no other may be written without its cluster."""
+        """Declare a file a test database. This class refuses to write to any other."""
         with cls._lock:
             cls._allowed.add(_absolute(path))
         cls.of(path)
 
     @classmethod
     def of(cls, path: str) -> InProcessCluster:
-        """The cluster of a test database; a forked child has its own."""
+        """Return the cluster of a test database. A forked child gets its own."""
         path = _absolute(path)
         key = os.getpid(), path
         with cls._lock:
@@ -90,7 +87,7 @@ class InProcessCluster:
 
     @classmethod
     def close(cls, path: str, *, forget: bool = False) -> bool:
-        """Close the file, if it is open here; whether it was a test database."""
+        """Close this process's cluster of the file. Return whether the file was a test database."""
         path = _absolute(path)
         with cls._lock:
             cluster = cls._all.pop((os.getpid(), path), None)
@@ -102,7 +99,7 @@ class InProcessCluster:
         return known
 
     def time_ms(self) -> int:
-        """Cluster time: never goes back, and follows no machine's clock."""
+        """Return the cluster time, which counts on from the time that is stored in the database."""
         return self._time_ms + int((time.monotonic() - self._started) * 1000) + 1
 
     def _apply(self, command: bytes) -> Outcome:
@@ -115,7 +112,7 @@ class InProcessCluster:
         return Outcome(applied.verdict, index, winner_index=won or index)
 
     def follow(self) -> None:
-        """Go on after others have written to the file: to all it is as if its schema had changed."""
+        """Apply an empty schema change, so that all connections notice an unreplicated write."""
         nothing = WriteSet(
             self.applier.state.schema_version, (Statement("SELECT 1", (), new_pins()),)
         )
@@ -128,7 +125,7 @@ def _absolute(path: str) -> str:
 
 
 class InProcessClient:
-    """`NodeClient` of tests; made by `raftdjango.client.connect()` once `switch_to_tests` was called."""
+    """The `NodeClient` of a connection to a test database."""
 
     transaction_bytes_max = TRANSACTION_BYTES_MAX
 
@@ -145,11 +142,10 @@ class InProcessClient:
     # -- NodeClient -----------------------------------------------------------------------------
 
     def cluster_time_ms(self) -> int:
-        """Present cluster time."""
         return self.cluster.time_ms()
 
     def level(self) -> int:
-        """No node here is of another release."""
+        """Return the newest format level, since this cluster has no node of an older release."""
         return LEVEL
 
     def propose(
@@ -160,7 +156,7 @@ class InProcessClient:
         timeout_s: float,
         may_send_back: bool = False,
     ) -> Outcome:
-        """Apply as soon as no other thread's lock is in the way."""
+        """Apply the command as soon as no other thread's lock is in the way, or inject a fault."""
         cluster = self.cluster
         if in_test_case(self._django.wrapper):
             transaction = replication_of(self._django.wrapper).transaction
@@ -185,14 +181,14 @@ class InProcessClient:
         return outcome
 
     def refresh(self, *, timeout_s: float) -> int:
-        """The applied index: there is no leader to ask."""
+        """Return the applied index at once, since no other machine can be ahead."""
         if in_test_case(self._django.wrapper):
             connection = self._django.wrapper.connection
             return int(connection.execute(APPLIED_INDEX_SQL).fetchone()[0])
         return self.cluster.applier.state.applied_index
 
     def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
-        """See `raftdjango.client.NodeClient.lock`; among the threads of this process."""
+        """Ask for a lock, for which the threads of this process compete."""
         cluster = self.cluster
         self._tokens.add((cluster.leader, take.proposal_id))
         state = cluster.leader.lock(take, timeout_s)
@@ -200,18 +196,16 @@ class InProcessClient:
         return state
 
     def keep(self, token: bytes) -> LockState:
-        """See `raftdjango.client.NodeClient.keep`."""
         return self.cluster.leader.keep(token)
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
-        """See `raftdjango.client.NodeClient.unlock`."""
         leader = self.cluster.leader
         leader.unlock(token, keep_rows=keep_rows)
         if not keep_rows:
             self._tokens.discard((leader, token))
 
     def resolve(self, uncertain: Uncertain, *, timeout_s: float) -> bool | None:
-        """At once: what was not applied when it was proposed never will be."""
+        """Answer at once: an entry that was not applied when it was proposed never will be."""
         if in_test_case(self._django.wrapper):
             found = stored_outcome(self._django.wrapper.connection, uncertain.proposal_id)
             return found is not None and found[0].kind is VerdictKind.APPLIED
@@ -219,7 +213,7 @@ class InProcessClient:
         return verdict is not None and verdict.kind is VerdictKind.APPLIED
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:
-        """As a cluster of one."""
+        """Return the status of a cluster whose only member is its leader."""
         index = self.refresh(timeout_s=timeout_s)
         member = {"id": "test", "address": "", "role": "leader", "match_index": index, "lag": 0}
         return {

@@ -1,4 +1,4 @@
-"""Test databases: files in memory, applied to by the cluster inside the test's own process."""
+"""Creates and destroys test databases, and switches their connections to the in-process cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _RUN = os.getpid()
 
 
 class DatabaseCreation(creation.DatabaseCreation):
-    """Django's, with files instead of shared-cache memory, which locks whole tables."""
+    """Puts test databases into files, since SQLite's shared-cache memory locks whole tables."""
 
     _keepdb = False
 
@@ -40,7 +40,8 @@ class DatabaseCreation(creation.DatabaseCreation):
     def _get_test_db_name(self) -> str:
         settings = self.connection.settings_dict
         name = str(settings["TEST"]["NAME"] or "")
-        # pytest-xdist's way to keep workers apart, which makes no path of a path.
+        # pytest-django derives this name for each xdist worker, and it is no valid path if NAME is
+        # one.
         derived = f"test_{settings['NAME']}"
         suffix = name.removeprefix(derived) if name.startswith(derived) else ""
         if name and not suffix and not self.is_in_memory_db(name):
@@ -48,7 +49,8 @@ class DatabaseCreation(creation.DatabaseCreation):
         return str(self._test_folder() / f"{self.connection.alias}{suffix}.sqlite3")
 
     def _test_folder(self) -> Path:
-        """In memory where possible; apart for each run, but found again with `--keepdb`."""
+        """Return a folder in memory if possible. Each run has its own, unless `--keepdb`
+        is given."""
         root = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else Path(tempfile.gettempdir())
         if not self._keepdb:
             return root / f"{_PREFIX}-{_RUN}"
@@ -60,7 +62,7 @@ class DatabaseCreation(creation.DatabaseCreation):
 
     def create_test_db(self, *args: Any, **kwargs: Any) -> str:
         """Make the test database, and have its writes applied in this process."""
-        # Django 6.1 warns of `serialize` and later versions lack it: passed on only if given.
+        # Django 6.1 deprecates `serialize`, so the arguments are passed on just as they were given.
         create = super().create_test_db
         given = inspect.signature(create).bind(*args, **kwargs).arguments
         self._keepdb = given.get("keepdb", False)
@@ -93,7 +95,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         proposer.forget_client()
 
     def set_as_test_mirror(self, primary_settings_dict: dict[str, Any]) -> None:
-        """A mirror's writes are applied in this process too."""
+        """Have a mirror's writes applied in this process too."""
         super().set_as_test_mirror(primary_settings_dict)
         self._switch_to_tests()
         _cluster().InProcessCluster.allow(str(primary_settings_dict["NAME"]))
@@ -112,10 +114,10 @@ class DatabaseCreation(creation.DatabaseCreation):
 
     @contextmanager
     def unreplicated(self) -> Iterator[None]:
-        """Within it Django's own backend writes to the test database, and nothing is captured.
+        """Let Django's stock backend write to the test database inside, without capture.
 
-        Not in production, inside a transaction, or where the project's triggers fire in captured writes
-        alone: there everything stays as it is.
+        This changes nothing in production, inside a transaction, or if the project has triggers
+        that fire only in captured writes.
         """
         connection, alias = self.connection, self.connection.alias
         connection.ensure_connection()
@@ -149,14 +151,14 @@ class DatabaseCreation(creation.DatabaseCreation):
     # -- parallel runs --------------------------------------------------------------------------
 
     def get_test_db_clone_settings(self, suffix: str) -> dict[str, Any]:
-        """The clone is a file beside the original."""
+        """Return the settings of a clone, whose file lies beside the original."""
         settings = self.connection.settings_dict
         root, extension = os.path.splitext(str(settings["NAME"]))  # noqa: PTH122 - keeps the folder
         return {**settings, "NAME": f"{root}_{suffix}{extension}"}
 
     def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:  # noqa: FBT001, FBT002
         source = str(self.connection.settings_dict["NAME"])
-        # Also one that was kept: it would lack what has been migrated since, and it is a quick copy.
+        # A kept clone is replaced too: it would lack later migrations, and copying is quick.
         target = self.get_test_db_clone_settings(suffix)["NAME"]
         if verbosity >= 1:
             shown = self._get_database_display_str(verbosity, target)  # type: ignore[attr-defined]
@@ -173,9 +175,9 @@ class DatabaseCreation(creation.DatabaseCreation):
             sys.exit(2)
 
     def setup_worker_connection(self, _worker_id: int) -> None:
-        """In a worker of a parallel run: use its own clone."""
+        """Switch a worker of a parallel run to its own clone."""
         settings = self.get_test_db_clone_settings(str(_worker_id))
-        # In place, so that other threads connect to the clone too.
+        # The dictionary is changed in place, so that other threads connect to the clone too.
         self.connection.settings_dict.update(settings)
         self.connection.close()
         self._switch_to_tests()
@@ -197,7 +199,7 @@ def _remove(name: Any) -> None:
 
 
 def _remove_abandoned(root: Path) -> None:
-    """Folders of runs that were killed: memory is too dear to leave them."""
+    """Remove the folders of killed runs, which would otherwise stay in memory."""
     for folder in root.glob(f"{_PREFIX}-*"):
         process = folder.name.removeprefix(f"{_PREFIX}-")
         if process.isdigit() and not _is_alive(int(process)):

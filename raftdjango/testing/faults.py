@@ -1,9 +1,9 @@
-"""Have the next commits of a test fail as a cluster can make them fail.
+"""Has the next commits of a test fail in the ways in which a cluster can make them fail.
 
     with inject(conflict, times=2):
-        book(seat)               # meets two conflicts, then commits
+        book(seat)  # meets two conflicts, then commits
 
-Works only with test databases, so it cannot be left on in production.
+This works only with test databases, so it cannot be left on in production.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ uncertain = Fault.UNCERTAIN
 
 
 class FaultNotMet(AssertionError):
-    """A test asked for more faults than there were commits: it does not test what it says."""
+    """A test asked for more faults than it made commits, so it does not test what it says."""
 
 
 @contextmanager
@@ -52,14 +52,14 @@ def inject(
     applied: bool = False,
     before: Callable[[], object] | None = None,
 ) -> Iterator[Injection]:
-    """Have the next `times` commits to the database `using`, by whatever thread, end in `fault`.
+    """Have the next `times` commits to the database `using`, from any thread, end in `fault`.
 
-    `times=None`: all of them, until the end of the block.  `applied`, for `uncertain`: whether the
-    write is made in truth, which is what `CommitUncertain.resolve()` says later.  Several at once
-    happen one after another, in the order in which they were switched on.  `before`: what another
-    thread commits right before each, on its own connections, which only `TransactionTestCase` allows.
+    With `times=None` every commit inside fails. For `uncertain`, `applied` says whether the write
+    is really applied, which `CommitUncertain.resolve()` then reports. Nested injections happen in
+    the order in which they were entered. Another thread calls `before` just before each failing
+    commit, which only a `TransactionTestCase` allows.
 
-    Raises `FaultNotMet` at its end if there were not as many commits.
+    Raise `FaultNotMet` at the end if there were fewer commits than `times`.
     """
     if applied and fault is not Fault.UNCERTAIN:
         raise ValueError("Only the outcome `uncertain` may have been applied.")

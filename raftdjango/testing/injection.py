@@ -68,7 +68,7 @@ class Injection:
 
     @property
     def is_spent(self) -> bool:
-        """Whether it will not happen again."""
+        """Whether the fault has happened as often as the test has asked."""
         return self.times is not None and self.happened >= self.times
 
     def meet(
@@ -78,7 +78,7 @@ class Injection:
         applied_index: Callable[[], int],
         apply: Callable[[], Outcome],
     ) -> Outcome:
-        """What the commit comes to; `apply` makes it after all."""
+        """Return or raise the fault in place of a commit. Calling `apply` would make the commit."""
         if self.fault is Fault.UNAVAILABLE:
             raise ClusterUnavailable(f"Nothing was written: no majority answered {INJECTED}.")
         if self.fault is Fault.UNCERTAIN:
@@ -88,7 +88,7 @@ class Injection:
                 f"The write may or may not have been made: no answer came in time {INJECTED}.",
                 str(Uncertain(using, command.proposal_id, command.expires_at_ms)),
             )
-        # What won is there already, as far as can be seen.
+        # A retry need not wait for the write that supposedly came first.
         index = applied_index()
         assert isinstance(command.body, WriteSet)
         verdict = self._verdict(command.body)
@@ -106,7 +106,7 @@ class Injection:
 
 _lock = threading.Lock()
 _winners = threading.local()
-"""Has `spared` in threads that write what others have written: they meet no fault."""
+"""Marks the threads that run an injection's `before`, whose commits meet no fault."""
 _injections: dict[str, list[Injection]] = {}
 
 
@@ -132,7 +132,7 @@ def apply_or_fail(
     apply: Callable[[], Outcome],
     unlock: Callable[[], None],
 ) -> Outcome:
-    """Apply a command, or do what was injected instead; called by what stands in for the node."""
+    """Apply a command, unless a fault is switched on for it."""
     if using not in _injections or getattr(_winners, "spared", False):
         return apply()
     decoded = decode_command(command)
@@ -146,7 +146,7 @@ def apply_or_fail(
 
 
 def are_injected(using: str) -> bool:
-    """Whether commits to the database are to fail."""
+    """Return whether a fault is switched on for the database."""
     return using in _injections
 
 
@@ -160,7 +160,7 @@ def _next(using: str) -> Injection | None:
 
 
 def _elsewhere(write: Callable[[], object]) -> None:
-    """Have another thread write, on connections of its own."""
+    """Run `write` in another thread, on that thread's own connections, and wait for it."""
     errors: list[BaseException] = []
 
     def run() -> None:
@@ -180,7 +180,7 @@ def _elsewhere(write: Callable[[], object]) -> None:
 
 
 def _first_row(write_set: WriteSet) -> tuple[str, Row, tuple[str, ...]]:
-    """Table, key and key columns of a row that the write-set touches, as a conflict would name it."""
+    """Return the table, key and key columns of a written row, for the conflict's message."""
     for operation in write_set.operations:
         if isinstance(operation, Statement):
             continue

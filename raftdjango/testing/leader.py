@@ -1,4 +1,5 @@
-"""The leader of a test database: the raftnode's own lock code, driven by the test's threads instead of an event loop."""
+"""Runs the raftnode's own lock code for a test database, in the test's threads and without
+a loop."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.client import LockedOut
-from raftdjango.node.proposals.leader import NotAppended
+from raftdjango.wire.placement import NotAppended
 from raftdjango.write_lock.node import Locks
 
 if TYPE_CHECKING:
@@ -26,11 +27,13 @@ SWEEP_S = 0.02
 class _Proposal:
     command: bytes
     is_appended: bool | None = None
-    """None while it is held back, False if it was sent back."""
+    """True once it is appended, False if it was sent back, and None while a lock holds it back."""
 
 
 class InProcessLeader:
-    """Orders the proposals of all threads, and grants their locks.  It is the `NodeView` of these."""
+    """Orders the proposals of all threads, and grants their locks. It is the `LocksHost` of its
+    locks.
+    """
 
     node_id = "test"
     has_caught_up = True
@@ -40,7 +43,9 @@ class InProcessLeader:
         self._changed = threading.Condition()
         self._held: dict[bytes, _Proposal] = {}
         self._log: deque[_Proposal] = deque()
-        """The proposals that are appended and not applied yet.  Each thread applies its own, in this order."""
+        """The proposals that are appended and not yet applied. Each thread applies its own, in
+        order.
+        """
         self.leader: str | None = self.node_id
         self.applied_index = self.last_index = 1
         self.locks = Locks(self, election_timeout_s=60)
@@ -90,7 +95,8 @@ class InProcessLeader:
         return told[0]
 
     def keep(self, token: bytes) -> LockState:
-        """Ask how the write lock stands."""
+        """Return whether the transaction still has the write lock, and whether others wait
+        for it."""
         with self._changed:
             return self.locks.keep(token)
 
@@ -104,19 +110,18 @@ class InProcessLeader:
 
     @property
     def commit_index(self) -> int:
-        """Whatever is appended is committed."""
+        """The last index, since a cluster of one commits whatever it appends."""
         return self.last_index
 
     def now(self) -> float:
-        """The monotonic clock."""
         return time.monotonic()
 
     def held_up(self) -> str:
-        """No other process has the file."""
+        """Name no process that blocks the applier, since no other process has the file open."""
         return ""
 
     def send_turn(self, to: str, item: LockMessage) -> None:
-        """There is no other node."""
+        """Send nothing, since there is no other node."""
 
     def let_go(self, proposal_id: bytes) -> None:
         """Append a proposal unless a lock keeps it out."""

@@ -1,4 +1,6 @@
-"""Fixtures for pytest: `pytest_plugins = ["raftdjango.testing.plugin"]` in the project's conftest.py."""
+"""Fixtures for pytest. A project adds `pytest_plugins = ["raftdjango.testing.plugin"]` to
+conftest.py.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ __all__ = ["inject_fault"]
 
 @pytest.fixture
 def inject_fault() -> Iterator[Callable[..., Injection]]:
-    """`raftdjango.testing.faults.inject` for the rest of the test: `inject_fault(conflict, times=2)`."""
+    """Provide `inject` for the rest of the test: `inject_fault(conflict, times=2)`."""
     with ExitStack() as stack:
 
         def switch_on(*args: Any, **kwargs: Any) -> Injection:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.applier import Applier, LogEntry
 from raftdjango.backends.sqlite3 import autocommit, transaction
 from raftdjango.backends.sqlite3.freshness import Freshness
-from raftdjango.backends.sqlite3.local_transaction import State
+from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.verdicts import raise_verdict
 from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.client import Outcome
@@ -88,7 +88,7 @@ class TransactionUnderTest(transaction.Transaction):
 
     def start_writing(self) -> None:
         """Take SQLite's own write lock, without the cluster's."""
-        if self.local.state is not State.WRITING:
+        if self.local.state is not LocalState.WRITING:
             self._replay(writes=True)
 
     # -- which savepoint stands for the transaction ---------------------------------------------
@@ -133,7 +133,7 @@ class TransactionUnderTest(transaction.Transaction):
             return
         self.lock.end()  # In the mode IMMEDIATE the test case's BEGIN has taken it.
         self._perform(statement)
-        if self.local.state is State.READING:
+        if self.local.state is LocalState.READING:
             self._remember(statement)
 
     def _perform(self, statement: UserStatement) -> None:
@@ -259,7 +259,7 @@ class TransactionUnderTest(transaction.Transaction):
         if self._has_kept_rows:
             self._commit_kept_rows()
             return
-        if local.state is not State.WRITING or not local.capture.length():
+        if local.state is not LocalState.WRITING or not local.capture.length():
             return
         # Earlier entries were applied inside the test's transaction, which moved its snapshot on.
         self.progress.history.snapshot = local.snapshot()

@@ -1,4 +1,4 @@
-"""What user code needs for transactions that several nodes may run at once."""
+"""Tools for a project's transactions: retries, transaction modes, and uncertain commits."""
 
 from raftdjango.transaction.modes import transaction_mode
 from raftdjango.transaction.resolving import resolve

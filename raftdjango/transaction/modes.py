@@ -16,11 +16,13 @@ if TYPE_CHECKING:
 def transaction_mode(
     mode: str, using: str | None = None, *, timeout: float | None = None
 ) -> _GeneratorContextManager[None]:
-    """Give the transactions that begin inside this mode, and let them keep the write lock for longer than 30 s.
+    """Give this mode to the transactions that begin inside, and lift their limit of 30 s with the
+    lock.
 
-    It is a context manager, and a decorator of ordinary functions.   `mode` is one of `OPTIONS["transaction_mode"]`.  Without `using` it
-    holds for all replicated databases.  `timeout` says for how many seconds the holder may execute nothing while
-    others wait; by default the mode decides.
+    Use it as a context manager, or as a decorator of an ordinary function. `mode` is a value of
+    `OPTIONS["transaction_mode"]`. Without `using` it applies to all replicated databases. `timeout`
+    is for how many seconds the holder may execute nothing while others wait; by default the mode
+    decides.
     """
     name = modes.NAMES.get(str(mode).upper())
     if name is None:

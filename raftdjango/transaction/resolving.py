@@ -1,4 +1,6 @@
-"""Finds out, in any process, whether a write that raised `CommitUncertain` was made."""
+"""`resolve()`: finds out, in any process, whether a write that raised `CommitUncertain` was
+applied.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +10,10 @@ from raftdjango.client.uncertain import Uncertain
 
 
 def resolve(token: str, timeout_s: float = 30.0) -> bool | None:
-    """What became of the write whose `CommitUncertain` had this token: see `CommitUncertain.resolve()`.
+    """Return True if the write was applied, False if it never will be, and None if still unknown.
 
-    In any process, on any machine of the cluster.  `ValueError` for what is no token, or another
-    cluster's.
+    `token` is that of the `CommitUncertain`, from any process or machine of the cluster. A
+    malformed token, or one of another cluster, raises `ValueError`.
     """
     uncertain = Uncertain.parse(token)
     replication = getattr(connections[uncertain.alias], "replication", None)

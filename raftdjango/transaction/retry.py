@@ -1,7 +1,7 @@
-"""`atomic_retry`: an atomic block that runs again when another transaction came first.
+"""`atomic_retry`: runs a function in a transaction, and again after a `TransactionConflict`.
 
-A conflict means that nothing was written, so running the function again is safe as far as the
-database goes; what the function does elsewhere belongs into `transaction.on_commit()`.
+After a conflict nothing was written, so a new run is safe for the database. Other effects of the
+function belong in `transaction.on_commit()`.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ R = TypeVar("R")
 
 ATTEMPTS = 10
 EXCLUSIVE_AFTER = 5
-"""After so many conflicts the block runs in the mode IMMEDIATE."""
+"""After so many conflicts the transaction runs in the mode IMMEDIATE."""
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.01, 1.0
 """Longest random pause after the first conflict; it doubles after each."""
 WINNER_WAIT_S_MAX = 5.0
-"""How long to wait until the local database shows the change that came first."""
+"""How long a retry waits for this machine to show the write that caused the conflict."""
 
 
 @overload
@@ -58,13 +58,15 @@ def atomic_retry(
     durable: bool = True,
     serializable: bool = False,
 ) -> Any:
-    """Run the decorated function in an atomic block, again after each `TransactionConflict`.
+    """Run the decorated function in `atomic()`, and again after each `TransactionConflict`.
 
-    With or without arguments: `@atomic_retry`, `@atomic_retry(using="other", attempts=3)`.
-    `attempts` counts all runs; the last one's conflict is raised.  After `exclusive_after` conflicts
-    the block runs in the mode IMMEDIATE, so that others wait for it.
-    0: at once; None: never.  Never inside another atomic block of the same database: only
-    the outermost block can be run again.  `serializable`: the block is a `serializable()` one.
+    Write `@atomic_retry` or `@atomic_retry(using="other", attempts=3)`. `attempts` counts all runs,
+    and the conflict of the last one is raised. After `exclusive_after` conflicts the transaction
+    runs in the mode IMMEDIATE, so that others wait for it; 0 means from the start, and None means
+    never. With `serializable`, `serializable()` takes the place of `atomic()`.
+
+    The function must not be called inside another `atomic()` of the same database, since only a
+    whole transaction can be run again.
     """
     if callable(using):
         return Retry(None, ATTEMPTS, exclusive_after=EXCLUSIVE_AFTER, durable=True)(using)
@@ -74,7 +76,7 @@ def atomic_retry(
 
 
 class Retry:
-    """What `atomic_retry(...)` gives: a decorator, and only that."""
+    """The decorator that `atomic_retry(...)` returns."""
 
     def __init__(
         self,
@@ -94,7 +96,6 @@ class Retry:
         self.serializable = serializable
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Wrap `function`."""
         _refuse_deferred(function)
 
         @functools.wraps(function)
@@ -104,14 +105,16 @@ class Retry:
         return run
 
     def __enter__(self) -> NoReturn:
-        """A block cannot be run twice, so there is no such context manager."""
+        """Refuse to be a context manager, since Python cannot run a `with` block twice."""
         raise TypeError(
             "atomic_retry is a decorator: a with block cannot be run again. Move the block into a "
             "function, or use transaction.atomic() and handle TransactionConflict yourself."
         )
 
     def __exit__(self, *exc: object) -> None:
-        """Only here so that `with` calls `__enter__`, which explains."""
+        """Do nothing. Python needs this method before it calls `__enter__`, which explains the
+        mistake.
+        """
 
     def _run(self, function: Callable[..., R], args: Any, kwargs: Any) -> R:
         connection = connections[self.using]
@@ -126,7 +129,7 @@ class Retry:
                         _refuse_awaitable(function, result)
             except TransactionConflict as conflict:
                 if committed:
-                    raise  # By one of its on_commit hooks: the block itself is made.
+                    raise  # An `on_commit` hook has raised it, and the transaction is committed.
                 if attempt == self.attempts:
                     conflict.add_note(f"atomic_retry gave up after {attempt} attempts.")
                     raise
@@ -148,14 +151,15 @@ def immediate(alias: str | None, *, when: bool) -> AbstractContextManager[None]:
 
 
 def _note_commit(connection: BaseDatabaseWrapper, committed: list[bool]) -> None:
-    """Tell conflicts of the block from those of its hooks: after a commit nothing is run again."""
+    """Append to `committed` at the commit, so that a hook's conflict does not repeat
+    the function."""
     if not getattr(connection.atomic_blocks[0], "_from_testcase", False):
-        # The first hook.  Where a test case's transaction goes on, hooks do not run here at all.
+        # This is the first hook. Inside a `TestCase` the end of the block runs no hooks.
         transaction.on_commit(lambda: committed.append(True), using=connection.alias)
 
 
 def _refuse_deferred(function: Callable[..., Any]) -> None:
-    """Functions whose body does not run when they are called would run outside of the block."""
+    """Refuse generators and coroutine functions, whose bodies would run after the transaction."""
     if iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(
             f"atomic_retry cannot run the async function {_name(function)}: database transactions "
@@ -175,7 +179,7 @@ def _refuse_awaitable(function: Callable[..., Any], result: Any) -> NoReturn:
 
 
 def _refuse_nested(function: Callable[..., Any], connection: BaseDatabaseWrapper) -> None:
-    # Blocks that stand for "no block" in Django's own TestCase do not count.
+    # Like Django's `durable=True`, this ignores the blocks that a `TestCase` has opened.
     blocks = [b for b in connection.atomic_blocks if not getattr(b, "_from_testcase", False)]
     if blocks:
         raise transaction.TransactionManagementError(
@@ -193,7 +197,8 @@ def _refuse_nested(function: Callable[..., Any], connection: BaseDatabaseWrapper
 def prepare_next(
     connection: BaseDatabaseWrapper | None, conflict: TransactionConflict, attempt: int
 ) -> None:
-    """Pause, then wait until the local database shows the change that came first."""
+    """Pause before a retry, then wait until this machine shows the write that caused
+    the conflict."""
     pause_s_max = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** (attempt - 1))
     time.sleep(random.uniform(0, pause_s_max))  # noqa: S311 - spreads load, guards nothing
     if connection is None:

@@ -25,9 +25,9 @@ def serializable(using: Callable[P, R], /) -> Callable[P, R]: ...
 @overload
 def serializable(using: str | None = None, *, durable: bool = False) -> Serializable: ...
 def serializable(using: Callable[..., Any] | str | None = None, *, durable: bool = False) -> Any:
-    """An outermost atomic block.  Every transaction is serializable, so `transaction.atomic()` does the same.
+    """Open an outermost `atomic()` block, as a context manager or a decorator.
 
-    Context manager and decorator, with or without arguments.
+    Every transaction is serializable, so `transaction.atomic()` gives the same guarantee.
     """
     if callable(using):
         return Serializable(DEFAULT_DB_ALIAS, durable=False)(using)
@@ -35,7 +35,7 @@ def serializable(using: Callable[..., Any] | str | None = None, *, durable: bool
 
 
 class Serializable(ContextDecorator):
-    """What `serializable()` gives; several calls of a decorated function may be under way at once."""
+    """The context manager and decorator that `serializable()` returns."""
 
     def __init__(self, using: str, *, durable: bool) -> None:
         self.using = using
@@ -43,11 +43,11 @@ class Serializable(ContextDecorator):
         self._open: list[transaction.Atomic] = []
 
     def _recreate_cm(self) -> Serializable:
-        """One for each call of a decorated function."""
+        """Give each call of a decorated function its own object, since calls may overlap."""
         return Serializable(self.using, durable=self.durable)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:  # type: ignore[override]
-        """Have `function` run in such a block."""
+        """Wrap a synchronous function so that it runs in the transaction."""
         if (
             iscoroutinefunction(function)
             or inspect.isgeneratorfunction(function)
@@ -62,7 +62,6 @@ class Serializable(ContextDecorator):
         return super().__call__(function)
 
     def __enter__(self) -> Self:
-        """Begin the block."""
         connection = connections[self.using]
         if not hasattr(connection, "replication"):
             raise NotSupportedError(
@@ -81,12 +80,11 @@ class Serializable(ContextDecorator):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Commit it, or roll it back."""
         self._open.pop().__exit__(kind, error, traceback)
 
 
 def _refuse_nested(connection: BaseDatabaseWrapper) -> None:
-    # Blocks that stand for "no block" in Django's own TestCase do not count.
+    # Like Django's `durable=True`, this ignores the blocks that a `TestCase` has opened.
     if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
         raise transaction.TransactionManagementError(
             f"serializable() was entered inside an atomic block of {connection.alias!r}, and is for the "

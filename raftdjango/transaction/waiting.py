@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def wait_applied(connection: BaseDatabaseWrapper, log_index: int, timeout_s: float) -> bool:
-    """Wait until the local database has been applied up to `log_index`; False at the deadline."""
+    """Wait until the local database has applied `log_index`. Return False after the timeout."""
     deadline = time.monotonic() + timeout_s
     pause = 0.000_5
     while applied_index(connection) < log_index:
@@ -23,13 +23,13 @@ def wait_applied(connection: BaseDatabaseWrapper, log_index: int, timeout_s: flo
 
 
 def applied_index(connection: BaseDatabaseWrapper) -> float:
-    """How far it has been applied; infinity if it is not replicated."""
-    # On the raw connection, past query logs and execute wrappers.
+    """Return the last log index that the local database shows, or infinity if it has no log."""
+    # The driver's connection keeps this query out of query logs and execute wrappers.
     connection.ensure_connection()
     try:
         rows = connection.connection.execute(
             "SELECT applied_index FROM raftdjango_state"
         ).fetchall()
     except sqlite3.Error:
-        return float("inf")  # Not a replicated database (yet): nothing to wait for.
+        return float("inf")  # The database is not replicated, so there is nothing to wait for.
     return rows[0][0] if rows else float("inf")

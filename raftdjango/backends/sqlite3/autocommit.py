@@ -1,8 +1,10 @@
-"""Writes outside of transactions that the worker sends without executing them, and without the write lock.
+"""Sends writes outside of transactions to the log without executing them, and without the write
+lock.
 
-These are INSERTs of whole rows, changes of rows by key (`blind`), and changes by a plain condition (`where`).  The
-appliers execute them at their place in the log, between two holders of the lock.  The cursor recognises them by
-their text, so whatever wraps Django's compilers or cursors sees them like any other statement.
+These blind writes are INSERTs of whole rows, changes of rows by key, and changes by a plain
+condition (`blind/`). The appliers execute them at their place in the log, between two holders of
+the lock. They are recognised by their SQL in the cursor, so code that wraps Django's compilers or
+cursors sees them like any other statement.
 """
 
 from __future__ import annotations
@@ -11,39 +13,40 @@ import re
 import sqlite3
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.backends.sqlite3 import explain, large_inserts
+from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.blind import by_key
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
 from raftdjango.backends.sqlite3.blind.by_key import (
-    NAME,
-    Insert,
-    names_in,
+    PlainInsert,
     read_insert,
-    size_of,
 )
-from raftdjango.backends.sqlite3.capture.guard import PRODUCT_PREFIX
-from raftdjango.backends.sqlite3.cursor import Unexecuted
+from raftdjango.backends.sqlite3.cursor import UnexecutedResult
 from raftdjango.backends.sqlite3.verdicts import raise_verdict
 from raftdjango.client import LockedOut
 from raftdjango.entries import WHERE_LEVEL, BlindInsert, ChangeWhere, VerdictKind, WriteSet
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.quoting import quote
+from raftdjango.sql.explain import Explainer
+from raftdjango.sql.quoting import quote, unquote
+from raftdjango.sql.tokenizer import QUOTED_NAME_PATTERN
+from raftdjango.sql.values import fetched_value, size_of
+from raftdjango.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.backends.sqlite3.blind.by_key import BlindOperation, Quoted
+    from raftdjango.backends.sqlite3.blind.by_key import BlindOperation, BlindTable
     from raftdjango.backends.sqlite3.capture.triggers import Capture
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.proposer import Proposer
-    from raftdjango.entries import Value, Verdict
+    from raftdjango.entries import Verdict
 
 KEYS_LEVEL = 2
-"""From this level on, the applier chooses keys."""
+"""From this format level on, the applier can choose the keys of inserted rows."""
 SQLITES_OWN = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
 """The functions and collations that a condition may use, if the project has not replaced them."""
 
-_TARGET = re.compile(rf"(INSERT) INTO ({NAME})|(UPDATE) ({NAME})|(DELETE) FROM ({NAME})")
+_TARGET = re.compile(rf"(INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})")
+"""How Django begins a write. Statements in any other spelling are executed by the worker."""
 
 
 def send(
@@ -62,10 +65,10 @@ def send(
     try:
         outcome = proposer.propose(WriteSet(version, operations), may_send_back=True)
     except LockedOut:
-        return False  # It joins the queue, where it can wait for as long as it takes.
+        return False  # As a transaction it can wait in the queue for as long as it takes.
     verdict = outcome.verdict
     if verdict.kind is VerdictKind.CONFLICT and isinstance(operations[0], ChangeWhere):
-        # A schema that has moved is no reason to send every row.
+        # After a change of the schema, try again rather than send every row.
         return verdict.message == "schema" and send(capture, proposer, statement, schema_version)
     if verdict.kind is VerdictKind.CONFLICT and verdict.message == "schema":
         return False
@@ -77,8 +80,8 @@ def send(
     return True
 
 
-def target_table(capture: Capture, statement: UserStatement) -> Quoted | None:
-    """The table that the statement writes, if the appliers would do just what SQLite does here."""
+def target_table(capture: Capture, statement: UserStatement) -> BlindTable | None:
+    """Return the table that the statement writes, if the appliers would write it as SQLite does."""
     target = _TARGET.match(statement.sql)
     if (
         target is None
@@ -87,81 +90,92 @@ def target_table(capture: Capture, statement: UserStatement) -> Quoted | None:
         or type(statement.params) is not tuple
     ):
         return None
-    verb, name = filter(None, target.groups())
+    verb, name = target.groups()
     if (verb, name) not in capture.unexecuted:
-        capture.unexecuted[verb, name] = _read_table(capture, verb, names_in(name)[0])
+        capture.unexecuted[verb, name] = _read_table(capture, verb, unquote(name))
     return capture.unexecuted[verb, name]
 
 
-def _read_table(capture: Capture, verb: str, name: str) -> Quoted | None:
+def _read_table(capture: Capture, verb: str, name: str) -> BlindTable | None:
     try:
         spec, project = capture.spec(name), capture.project
     except NotReplicable:
         return None
-    if spec.name in project.uncaptured or name.lower().startswith((PRODUCT_PREFIX, "sqlite_")):
+    if spec.name in project.uncaptured or name.lower().startswith((PREFIX, "sqlite_")):
         return None
-    # Triggers do what they do on this machine, once.
+    # The project's triggers must fire once, in the worker.
     may_fire = name.lower() in project.tables or (
-        verb != "INSERT" and project.tables and project.has_actions
+        verb != "INSERT INTO" and project.tables and project.has_actions
     )
     columns = [quote(column) for column in spec.table.columns]
     whole = {
-        "INSERT": f"INSERT INTO {quote(name)} VALUES ({', '.join('?' * len(columns))})",
+        "INSERT INTO": f"INSERT INTO {quote(name)} VALUES ({', '.join('?' * len(columns))})",
         "UPDATE": f"UPDATE {quote(name)} SET {' = ?, '.join(columns)} = ?",
-        "DELETE": f"DELETE FROM {quote(name)} WHERE ?",
+        "DELETE FROM": f"DELETE FROM {quote(name)} WHERE ?",
     }[verb]
-    parameters = [None] * (1 if verb == "DELETE" else len(columns))
-    # A function that hangs or fails must do so in one worker, and not in every node.  Defaults that
-    # call one never run in the appliers: see `Quoted.insert_shape`.
+    parameters = [None] * (1 if verb == "DELETE FROM" else len(columns))
+    explainer, functions = (
+        Explainer(capture.connection.rows, capture.guard),
+        capture.connection.made_by_user,
+    )
+    # A Python function that hangs or fails must do so in one worker, and not in every node.
+    # Defaults that call one never run in the appliers: see `BlindTable.insert_shape`.
     try:
-        if may_fire or spec.resolves_conflicts or explain.calls_python(capture, whole, parameters):
+        if (
+            may_fire
+            or spec.resolves_conflicts
+            or explainer.calls_python(whole, parameters, functions)
+        ):
             return None
     except sqlite3.Error:
         return None  # Executing it will show the error.
-    return by_key.Quoted(spec)
+    return by_key.BlindTable(spec)
 
 
 def _operations(
     capture: Capture, proposer: Proposer, statement: UserStatement
 ) -> tuple[BlindOperation, ...]:
-    quoted = target_table(capture, statement)
-    if quoted is None:
+    table = target_table(capture, statement)
+    if table is None:
         return ()
     sql, params = statement.sql, statement.params
     if sql.startswith("INSERT"):
-        return _inserts(proposer, quoted, statement)
+        return _inserts(proposer, table, statement)
     operation_of = by_key.update_operation if sql.startswith("UPDATE") else by_key.delete_operation
-    operation = operation_of(quoted, sql, params) or by_condition(
-        capture, proposer, quoted, statement
+    operation = operation_of(table, sql, params) or by_condition(
+        capture, proposer, table, statement
     )
     return () if operation is None else (operation,)
 
 
 def by_condition(
-    capture: Capture, proposer: Proposer, quoted: Quoted, statement: UserStatement
+    capture: Capture, proposer: Proposer, table: BlindTable, statement: UserStatement
 ) -> ChangeWhere | None:
+    """Return an UPDATE or DELETE as an operation with its condition, if every node can evaluate
+    that.
+    """
     if proposer.client.level() < WHERE_LEVEL or capture.connection.overrides(SQLITES_OWN):
         return None
-    return change_where(quoted, statement.sql, statement.params)
+    return change_where(table, statement.sql, statement.params)
 
 
 def _inserts(
-    proposer: Proposer, quoted: Quoted, statement: UserStatement
+    proposer: Proposer, table: BlindTable, statement: UserStatement
 ) -> tuple[BlindInsert, ...]:
-    insert, params, spec = read_insert(statement.sql), statement.params, quoted.spec
+    insert, params, spec = read_insert(statement.sql), statement.params, table.spec
     if insert is None or len(params) != insert.rows * len(insert.columns):
         return ()
     if not spec.types.keys() >= set(insert.returning) or large_inserts.is_large(
         insert.rows, size_of(params)
     ):
         return ()
-    shape, width = quoted.insert_shape(insert.columns), len(insert.columns)
+    shape, width = table.insert_shape(insert.columns), len(insert.columns)
     if shape is None:
         return ()
     operations = []
     for start in range(0, len(params), width):
         operation = by_key.insert_operation(
-            shape, params[start : start + width], _asked(quoted, insert)
+            shape, params[start : start + width], _asked(table, insert)
         )
         if operation is None or (operation.without_key and proposer.client.level() < KEYS_LEVEL):
             return ()
@@ -169,9 +183,9 @@ def _inserts(
     return tuple(operations)
 
 
-def _asked(quoted: Quoted, insert: Insert) -> tuple[str, ...]:
-    """The columns that the applier is to answer: those of RETURNING, and the key for `lastrowid`."""
-    key = quoted.spec.rowid_key
+def _asked(table: BlindTable, insert: PlainInsert) -> tuple[str, ...]:
+    """Return the columns that the verdict must report: those of RETURNING, and the rowid."""
+    key = table.spec.rowid_key
     return tuple(dict.fromkeys((*insert.returning, key) if key else insert.returning))
 
 
@@ -181,27 +195,19 @@ def _answer(
     operations: tuple[BlindOperation, ...],
     verdict: Verdict,
 ) -> None:
-    """Have the cursor tell what SQLite would have told."""
+    """Give the cursor the row count, key and rows that SQLite would have given."""
     insert = read_insert(statement.sql) if isinstance(operations[0], BlindInsert) else None
     if insert is None:
-        statement.cursor.answer_unexecuted(Unexecuted(verdict.row_count))
+        statement.cursor.answer_unexecuted(UnexecutedResult(verdict.row_count))
         return
     (first, *_), spec = operations, capture.spec(insert.table)
     assert isinstance(first, BlindInsert)
     names = [*(first.table.columns[place] for place in first.returning), *first.returning_names]
     stored = [dict(zip(names, row, strict=True)) for row in verdict.rows]
     rows = [
-        tuple(_converted(row[name], spec.types[name]) for name in insert.returning)
+        tuple(fetched_value(row[name], spec.types[name]) for name in insert.returning)
         for row in stored
     ]
     key: Any = stored[-1].get(spec.rowid_key or "") if stored else None
-    answer = Unexecuted(insert.rows, key, insert.returning)
+    answer = UnexecutedResult(insert.rows, key, insert.returning)
     statement.cursor.answer_unexecuted(answer, rows if insert.returning else None)
-
-
-def _converted(value: Value, declared_type: str) -> Any:
-    """A stored value as the driver gives it for a column of that declared type."""
-    convert = by_key.converter(declared_type)
-    if value is None or convert is None:
-        return value
-    return convert(value if isinstance(value, bytes) else str(value).encode())

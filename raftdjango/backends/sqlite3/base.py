@@ -1,7 +1,7 @@
-"""The replicated SQLite backend: Django's own, with commits that go through the log.
+"""Django's SQLite backend, changed so that commits go through the replicated log.
 
-The application's connection never commits.  A block's local transaction is captured, rolled back and
-proposed; `commit()` returns when the applier has made it here.
+A worker's connection never commits to the file. `transaction.py` captures what a transaction has
+changed, rolls it back and proposes it, and `commit()` returns once this machine has applied it.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ T = TypeVar("T", bound=LockedConnection)
 
 
 class ReplicatedDatabaseWrapperMixin:
-    """What makes Django's SQLite wrapper, or one derived from it, a replicated one."""
+    """Makes Django's SQLite `DatabaseWrapper`, or a subclass of it, a replicated one."""
 
     replication: Replication
     init_commands: list[str]
-    """Django's own, from `OPTIONS["init_command"]`."""
+    """The statements of `OPTIONS["init_command"]`. Django sets this attribute."""
     _needs_rollback = False
     _asked_to_roll_back = False
     _is_manual = False
-    """Whether the project has switched autocommit off itself, and not by `atomic()`."""
+    """Whether the project has switched autocommit off itself, rather than through `atomic()`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._chunk_pool = ChunkPool()
@@ -58,7 +58,7 @@ class ReplicatedDatabaseWrapperMixin:
     # -- connecting -----------------------------------------------------------------------------
 
     def get_connection_params(self) -> dict[str, Any]:
-        """As Django has them, without what concerns replication."""
+        """Return Django's parameters for `sqlite3.connect()`, without `OPTIONS["raft"]`."""
         params: dict[str, Any] = super().get_connection_params()  # type: ignore[misc]
         params.pop("raft", None)
         check_installed(self.alias)  # type: ignore[attr-defined]
@@ -70,11 +70,11 @@ class ReplicatedDatabaseWrapperMixin:
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> LockedConnection:
-        """Connect, and put the connection under guard."""
+        """Open the local file, and set up capture and guard on the new connection."""
         try:
             connection: LockedConnection = self._connect(conn_params, LockedConnection)
         except DriverError as error:
-            # SQLite says no more than that it cannot open the file.
+            # SQLite only says that it cannot open the file.
             missing = missing_folder(self.alias, Path(conn_params["database"]).absolute())  # type: ignore[attr-defined]
             if missing:
                 raise OperationalError(missing) from error
@@ -89,7 +89,7 @@ class ReplicatedDatabaseWrapperMixin:
         return connection
 
     def _connect(self, conn_params: dict[str, Any], factory: type[T]) -> T:
-        """Connect; the PRAGMAs of `init_command` are left for when the connection is under guard."""
+        """Connect without the PRAGMAs of `init_command`, which must pass the guard first."""
         forking.check(conn_params["database"])
         commands, pragmas = self.init_commands, self._init_pragmas()
         self.init_commands = [command for command in commands if command not in pragmas]
@@ -102,17 +102,17 @@ class ReplicatedDatabaseWrapperMixin:
         return [command for command in self.init_commands if classify(command) is Kind.PRAGMA]
 
     def create_cursor(self, name: str | None = None) -> ReplicatedCursor:
-        """A cursor whose writes are replicated."""
+        """Return a cursor whose writes are replicated."""
         return self.replicated_cursor(ReplicatedCursor)
 
     def replicated_cursor(self, factory: type[ReplicatedCursor]) -> ReplicatedCursor:
-        """A cursor of that kind, on the present connection."""
+        """Return a cursor of this class that executes through the connection's transaction."""
         cursor = self.connection.cursor(factory=factory)  # type: ignore[attr-defined]
         cursor.execute_statement = self.replication.transaction.execute
         return cursor  # type: ignore[no-any-return]
 
     def chunked_cursor(self) -> Any:
-        """A cursor for `iterator()`, which neither pins the connection's snapshot nor buffers."""
+        """Return a cursor for `iterator()`, which keeps few rows in memory: see `iterator.py`."""
         self.close_if_health_check_failed()  # type: ignore[attr-defined]
         self.ensure_connection()  # type: ignore[attr-defined]
         with self.wrap_database_errors:  # type: ignore[attr-defined]
@@ -132,11 +132,11 @@ class ReplicatedDatabaseWrapperMixin:
                 connection.execute(pragma)
         cursor: ChunkedCursor = connection.cursor(factory=ChunkedCursor)
         cursor.pool = self._chunk_pool
-        cursor.pool.lent.add(cursor)
+        cursor.pool.in_use.add(cursor)
         return cursor
 
     def close_if_unusable_or_obsolete(self) -> None:
-        """As Django's, between requests; a file that was replaced would show no more changes."""
+        """Also close a connection whose file was replaced, since it would show no more changes."""
         super().close_if_unusable_or_obsolete()  # type: ignore[misc]
         if self.connection is not None and not self.replication.freshness.is_file_here():  # type: ignore[attr-defined]
             self.close()  # type: ignore[attr-defined]
@@ -153,7 +153,7 @@ class ReplicatedDatabaseWrapperMixin:
         path = str(self.settings_dict["NAME"])
         pool, self._chunk_pool = self._chunk_pool, ChunkPool()
         pool.close()
-        for cursor in list(pool.lent):
+        for cursor in list(pool.in_use):
             forking.close_inherited(cursor.connection, path, cursor)
         self.run_on_commit = []
         if self.in_atomic_block:
@@ -165,16 +165,21 @@ class ReplicatedDatabaseWrapperMixin:
     # -- transactions ---------------------------------------------------------------------------
 
     def _set_autocommit(self, autocommit: bool) -> None:  # noqa: FBT001 - Django's signature
-        """The driver stays in autocommit always; transactions are begun in so many words."""
+        """Follow Django's switch. The driver stays in autocommit, since the backend
+        executes BEGIN."""
         was_manual, self._is_manual = self._is_manual, not autocommit
         if autocommit and was_manual:
             with self.wrap_database_errors:  # type: ignore[attr-defined]
-                self.replication.transaction.commit()  # As stock SQLite does.
+                self.replication.transaction.commit()  # Stock SQLite commits here too.
         elif autocommit and self.replication.transaction.is_open:
-            self._rollback()  # A signal handler's exception has broken off the block's end.
+            self._rollback()  # A signal handler's exception has broken off the commit.
 
     def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:  # noqa: FBT001
-        """As Django's, which executes BEGIN here for `atomic()`; projects replace the method that does."""
+        """Allow the BEGIN that Django executes here for `atomic()`.
+
+        The backend recognises that statement, because some projects replace the method that
+        executes it.
+        """
         django = self.replication.django
         before, django.is_beginning = django.is_beginning, not autocommit
         try:
@@ -194,11 +199,12 @@ class ReplicatedDatabaseWrapperMixin:
 
     @property
     def needs_rollback(self) -> bool:
-        """Whether the block can only be rolled back.
+        """Whether Django has to roll the open `atomic()` block back.
 
-        A block that was lost says no unless it was told so in so many words, so that its end is a
-        commit, which raises.  Otherwise Django would roll back without a word, and code that had
-        caught the conflict would take the block for committed.
+        For an aborted transaction this is False, unless the project has called
+        `set_rollback(True)`. The block then ends in a commit, which raises the error again. After a
+        silent rollback, code that had caught the conflict would believe that the block was
+        committed.
         """
         return self._needs_rollback and (
             self._asked_to_roll_back or not self.replication.is_aborted
@@ -210,13 +216,13 @@ class ReplicatedDatabaseWrapperMixin:
         self._asked_to_roll_back = False
 
     def set_rollback(self, rollback: bool) -> None:  # noqa: FBT001 - Django's signature
-        """As Django's; noted, since the block may be lost already."""
+        """Remember that the project itself has asked for the rollback: see `needs_rollback`."""
         super().set_rollback(rollback)  # type: ignore[misc]
         self._asked_to_roll_back = rollback
 
 
 class DatabaseWrapper(ReplicatedDatabaseWrapperMixin, sqlite3.DatabaseWrapper):
-    """`django.db.backends.sqlite3`, replicated."""
+    """The connection class of the `ENGINE` "raftdjango.backends.sqlite3"."""
 
     display_name = "SQLite (replicated)"
     SchemaEditorClass = DatabaseSchemaEditor

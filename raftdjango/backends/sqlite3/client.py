@@ -1,6 +1,6 @@
-"""`manage.py dbshell`: the `sqlite3` program on this machine's file, which it cannot write.
+"""`manage.py dbshell`: opens this machine's database file read-only in the `sqlite3` program.
 
-What such a shell changed would be on this machine alone: no capture sees it, no entry carries it.
+Nothing would capture a write of that program, so it would reach no other machine.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ NOTICE = (
 
 
 class DatabaseClient(client.DatabaseClient):
-    """Django's, opened for reading."""
+    """Django's `dbshell` client, restricted to reading."""
 
     @classmethod
     def settings_to_cmd_args_env(
         cls, settings_dict: dict[str, Any], parameters: Iterable[str]
     ) -> tuple[list[str], None]:
-        """As Django has them, and read-only."""
+        """Return Django's command line with `-readonly` added."""
         args, env = super().settings_to_cmd_args_env(settings_dict, parameters)
         return [args[0], READ_ONLY, *args[1:]], env
 
     def runshell(self, parameters: Iterable[str]) -> None:
-        """Open it; where there is no such program, Django says so and there is nothing to explain."""
+        """Say that the shell is read-only, and start it. Django reports a missing program."""
         if shutil.which(self.executable_name):
-            # Not on stdout, which may be a pipe that wants rows.
+            # Standard output may be a pipe that expects rows.
             sys.stderr.write(NOTICE)
             sys.stderr.flush()
         super().runshell(parameters)

@@ -1,8 +1,10 @@
-"""Django's SQL compilers, with three things added.
+"""Django's SQL compilers, with three additions.
 
-* A row whose key SQLite chooses has a parameter for it, NULL at first, so that a replay can give the same key.
-* `Now()` in a write becomes a value, so that the write need not be executed, and is the same in a replay.
-* `select_for_update()` locks rows: see `statements/for_update.py`.
+* An INSERT has a parameter for an automatic key. It is NULL at first, and a replay gives the key
+  that SQLite chose.
+* `Now()` in a write becomes a value, so that the write can be sent unexecuted, and is the same in a
+  replay.
+* `select_for_update()` locks rows: see `row_locks.py`.
 """
 
 from __future__ import annotations
@@ -20,10 +22,10 @@ from django.db.models.sql import Query, compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
 from django.utils.functional import cached_property
 
-from raftdjango.backends.sqlite3.keys import ToldKeys
+from raftdjango.backends.sqlite3.keys import ReturnedKeys
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.row_locks import SQLCompiler
-from raftdjango.sql.pinning import builtin
+from raftdjango.sql.values import evaluate
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,8 +44,9 @@ _PLACEHOLDER_HOOKS = ("get_placeholder", "get_placeholder_sql")  # Django 6.1 ha
 _NOW = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
 """Django's SQL for `Now()`."""
 _OPAQUE = (Func, Subquery, Query)
-"""Inside these the time is a literal: a function's template may repeat an argument, and a subquery has a
-compiler of its own."""
+"""Inside these nodes the time becomes a literal and not a parameter: a function's template may
+repeat an argument, and a subquery has a compiler of its own.
+"""
 
 
 class _NowAsValue:
@@ -53,11 +56,11 @@ class _NowAsValue:
 
     @cached_property
     def _now(self) -> str:
-        """One time for the whole statement, as SQLite has it."""
-        return str(builtin().execute(f"SELECT {_NOW % ()}").fetchone()[0])
+        """The present time, read once, since SQLite also gives a whole statement one time."""
+        return str(evaluate(_NOW % ()))
 
     def compile(self, node: Any) -> Any:
-        """As Django's, but the present time for `Now()`."""
+        """Compile an expression, and replace `Now()` in it by the present time."""
         if self._is_inside or not isinstance(node, _OPAQUE):
             return super().compile(node)  # type: ignore[misc]
         self._is_inside = True
@@ -71,18 +74,18 @@ class _NowAsValue:
 
 
 class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
-    """INSERT."""
+    """Compiles INSERTs, with a parameter for each automatic key."""
 
     connection: Any
     query: Any
     _key_field: Any = None
-    """Whose values this statement leaves to the database; the last of its fields from then on."""
+    """The auto field whose values SQLite chooses. The compiler appends it to the query's fields."""
     _made: Any = None
     key_places: Sequence[int] = ()
-    """Where these keys are among the parameters of the SQL that was made last."""
+    """The positions of the keys among the parameters of the SQL that was compiled last."""
 
     def execute_sql(self, returning_fields: Any = None) -> Any:  # type: ignore[override]
-        """Insert the rows."""
+        """Insert the rows, and tell the transaction which keys SQLite has chosen for them."""
         self.connection.ensure_connection()
         transaction = replication_of(self.connection).transaction
         insert = partial(super().execute_sql, returning_fields)
@@ -90,24 +93,27 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         if self._key_field is None:
             return insert()
         self.query.fields = [*self.query.fields, self._key_field]
-        # Now, while the transaction can yield: the fields' `pre_save()` may take long.
+        # Compile while the transaction can still yield, since the fields' `pre_save()` may take
+        # long.
         self.returning_fields = returning_fields
         self._made = self.as_sql()
-        return transaction.keeping_keys(insert, self._told_keys)
+        return transaction.keeping_keys(insert, self._returned_keys)
 
-    def _told_keys(self, rows: Sequence[Sequence[Any]]) -> ToldKeys:
+    def _returned_keys(self, rows: Sequence[Sequence[Any]]) -> ReturnedKeys:
         field, returned = self._key_field, list(self.returning_fields or ())
-        # A row factory may make anything.
+        # The project's row factory may return any object.
         rows = [row for row in rows if isinstance(row, tuple | list)]
         keys = [row[place] for place, each in enumerate(returned) if each is field for row in rows]
         if type(field) not in ORDINARY_KEYS:
             keys = [field.get_db_prep_value(key, self.connection) for key in keys]
         places = self.key_places
         by_place = zip(places, keys, strict=True) if len(keys) == len(places) else ()
-        return ToldKeys(self._made[-1][0], strip_quotes(self.query.get_meta().db_table), by_place)
+        return ReturnedKeys(
+            self._made[-1][0], strip_quotes(self.query.get_meta().db_table), by_place
+        )
 
     def _field_without_key(self) -> Any:
-        """The auto field whose values this statement leaves to the database."""
+        """Return the auto field whose values this statement leaves to SQLite, if there is one."""
         field = self.query.model._meta.concrete_model._meta.auto_field
         if field is None or id(field) in map(id, self.query.fields):
             return None
@@ -116,18 +122,18 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         return field if ordinary else None
 
     def as_sql(self) -> Any:  # type: ignore[override]
-        """As Django's; `bulk_create()` has all its SQL made before its first INSERT takes the lock."""
+        """Return the SQL, which `execute_sql` or `BulkCreate` may have compiled in advance."""
         return self._made or self.connection.ops.bulk.sql_of(self, super().as_sql)
 
     def pre_save_val(self, field: Any, obj: Any) -> Any:
-        """As Django's, but a default with `Now()` is written out: Django 6 would leave it to the table."""
+        """Return a field's value. A `db_default` with `Now()` is written out, to become a value."""
         value = super().pre_save_val(field, obj)
         if type(value) is DatabaseDefault and hasattr(default := field.db_default, "flatten"):
             return default if Now in map(type, default.flatten()) else value
         return value
 
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
-        """As Django's, with NULL for the key that SQLite chooses."""
+        """Return placeholders and parameters, with NULL for each key that SQLite chooses."""
         if self._key_field is None:
             return super().assemble_as_sql(fields, value_rows)
         assert fields[-1] is self._key_field
@@ -142,8 +148,8 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
 
 
 class SQLUpdateCompiler(_NowAsValue, compiler.SQLUpdateCompiler):
-    """UPDATE."""
+    """Compiles UPDATEs, with a value in place of `Now()`."""
 
 
 class SQLDeleteCompiler(_NowAsValue, compiler.SQLDeleteCompiler):
-    """DELETE."""
+    """Compiles DELETEs, with a value in place of `Now()`."""

@@ -11,7 +11,7 @@ from raftdjango.row_names import row_name
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.backends.sqlite3.history import Answer
+    from raftdjango.backends.sqlite3.history import StatementAnswer
     from raftdjango.backends.sqlite3.modes import Mode
     from raftdjango.entries import Row
 
@@ -53,7 +53,8 @@ def read_changed(table: str, key: Row) -> TransactionConflict:
     )
 
 
-def write_changed(before: Answer, now: Answer) -> TransactionConflict:
+def write_changed(before: StatementAnswer, now: StatementAnswer) -> TransactionConflict:
+    """Describe a write that succeeds, fails or counts otherwise in the replay than at first."""
     kind, _, message = now.error.partition(": ")
     if kind == "IntegrityError":
         return ConstraintConflict(
@@ -69,6 +70,7 @@ def write_changed(before: Answer, now: Answer) -> TransactionConflict:
 
 
 def key_taken(table: str) -> TransactionConflict:
+    """Describe an automatic key that the project's code knows and another transaction has used."""
     return TransactionConflict(
         f"Another transaction has taken a key of {row_name(table, ())} that this one was told.",
         table=table,
@@ -76,7 +78,8 @@ def key_taken(table: str) -> TransactionConflict:
 
 
 def too_long(limit_s: float) -> TransactionConflict:
-    """The conflict of a transaction that cannot finish one more statement in the time that it may keep the lock."""
+    """Describe a transaction that cannot finish one more statement within its time with
+    the lock."""
     return TransactionConflict(
         f"This transaction needs the write lock for more than {limit_s:g} s while others wait. Nothing was "
         'written. Split it, or run it inside raftdjango.transaction.transaction_mode("IMMEDIATE").'
@@ -84,7 +87,7 @@ def too_long(limit_s: float) -> TransactionConflict:
 
 
 def locked_here(waited_s: float) -> TransactionConflict:
-    """The conflict of a transaction that another program keeps from writing to the local file."""
+    """Describe a transaction that another program keeps from writing to the local file."""
     return TransactionConflict(
         f"The database is locked: another process or connection has kept SQLite's own write lock on this "
         f"machine for {waited_s:g} s. Nothing was written; run it again."
@@ -92,7 +95,7 @@ def locked_here(waited_s: float) -> TransactionConflict:
 
 
 def rolled_back(error: sqlite3.Error) -> TransactionConflict:
-    """The conflict of a transaction that SQLite has rolled back by itself, as ON CONFLICT ROLLBACK asks it to."""
+    """Describe a transaction that SQLite has rolled back itself, as for ON CONFLICT ROLLBACK."""
     conflict = TransactionConflict(
         f"SQLite has rolled back the whole transaction after an error in it ({error}), so nothing can follow in "
         "it. Nothing was written."

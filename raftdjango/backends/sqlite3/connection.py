@@ -1,12 +1,12 @@
-"""A connection that one thread uses at a time.
+"""The `sqlite3` connection of a worker: safe for two threads, and unable to bypass replication.
 
-The watchdog of the write lock rolls back from a thread of its own.  SQLite would bear two threads on one
-connection, but Python would not: one holds the connection's mutex and waits for the interpreter's lock
-to call the authorizer, the other the other way round.  So each call that asks the authorizer or sets
-a callback takes this connection's lock first.
+The watchdog of the write lock rolls back from its own thread. SQLite allows that, but Python could
+deadlock: one thread holds the connection's mutex and waits for the GIL to call the authorizer,
+while the other holds the GIL and waits for the mutex. So every call that may reach the authorizer,
+or sets a callback, takes this connection's lock first.
 
-It also shuts the doors of the driver that lead past guard and journal.  Tests have a list of all that
-the driver offers, and of why each is safe.
+The class also refuses those methods of the driver that would write past the guard and the journal.
+`tests/backend/test_driver_methods.py` lists every method, and why it is safe.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind, classify
-from raftdjango.sql.pinning import PINNED_FUNCTIONS, Token, tokens
+from raftdjango.sql.pinning import PINNED_FUNCTIONS
+from raftdjango.sql.schema import objects_of
+from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -37,38 +39,33 @@ _ONLY_HERE = (
     "is the project's own, and raftnodes do not have it. Use it in queries, and store what it gives "
     "in a column"
 )
-_DECLARATIONS_SQL = (
-    "SELECT name, sql FROM main.sqlite_master"
-    " WHERE tbl_name = ? COLLATE NOCASE AND type IN ('table', 'index') AND sql NOT NULL"
-)
 
 
 class LockedConnection(sqlite3.Connection):
-    """The driver's connection, behind a lock."""
+    """The driver's connection, which one thread at a time may use."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.lock = threading.RLock()
         self.made_by_user: set[str] = set()
-        """Names of functions and collations, in lower case, that are not (or no longer) SQLite's own."""
+        """The lower-case names of all functions and collations that Python code has registered."""
         self._of_project: set[str] = set()
-        """Those of them that appliers do not have."""
+        """The names in `made_by_user` that the project has registered, and that appliers lack."""
         self._extensible = False
         self._guard: Guard | None = None
         self._plain = 0
         self._row_factory: Any = None
         self._text_factory: Any = str
-        kwargs.pop("autocommit", None)  # With it, rollback() might be none, or begin anew.
+        kwargs.pop("autocommit", None)  # It could make `rollback()` do nothing, or begin anew.
         super().__init__(*args, **kwargs)
 
     # -- what is fetched ------------------------------------------------------------------------
 
-    # The application's factories are for the application's cursors.  The driver itself never has
-    # them, so that what `execute()` of this connection fetches is what the database holds: capture
-    # and applier depend on it.
+    # The project's row and text factories apply to the project's cursors only. The driver never
+    # gets them, so `execute()` and `rows()` fetch the stored values, on which the capture depends.
 
     @property
     def row_factory(self) -> Any:
-        """What makes rows for the application's cursors."""
+        """The row factory of the project's cursors."""
         return self._row_factory
 
     @row_factory.setter
@@ -77,7 +74,7 @@ class LockedConnection(sqlite3.Connection):
 
     @property
     def text_factory(self) -> Any:
-        """What makes texts for the application's cursors."""
+        """The text factory of the project's cursors."""
         return self._text_factory
 
     @text_factory.setter
@@ -85,7 +82,7 @@ class LockedConnection(sqlite3.Connection):
         self._text_factory = factory
 
     def fetch(self, fetch: Callable[[], T]) -> T:
-        """Fetch for the application."""
+        """Call `fetch` with the project's text factory in force."""
         with self.lock:
             if self._text_factory is str:
                 return fetch()
@@ -97,7 +94,7 @@ class LockedConnection(sqlite3.Connection):
 
     @contextmanager
     def plain(self) -> Iterator[None]:
-        """Cursors that are made within fetch what the database holds."""
+        """Have the cursors that are made inside ignore the project's factories."""
         self._plain += 1
         try:
             yield
@@ -105,7 +102,7 @@ class LockedConnection(sqlite3.Connection):
             self._plain -= 1
 
     def cursor(self, factory: Any = None) -> Any:
-        """A cursor of the application's."""
+        """Return a cursor that uses the project's factories, except inside `plain()`."""
         with self.lock:
             if factory is None:
                 factory = LockedCursor if self._plain else ApplicationCursor
@@ -114,12 +111,12 @@ class LockedConnection(sqlite3.Connection):
             return made
 
     def execute(self, *args: Any) -> Any:
-        """Execute on a cursor that fetches what the database holds."""
+        """Execute a statement on a cursor that ignores the project's factories."""
         with self.lock:
             return super().cursor(LockedCursor).execute(*args)
 
     def rows(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
-        """Execute a statement of the backend's own that changes no rows, and fetch all."""
+        """Execute one of the backend's own statements, and return all its rows."""
         with self.lock:
             cursor = sqlite3.Cursor(self)
             try:
@@ -128,32 +125,27 @@ class LockedConnection(sqlite3.Connection):
                 cursor.close()  # A query left half-read would pin the snapshot.
 
     def executemany(self, *args: Any) -> Any:
-        """As `execute()`."""
         with self.lock:
             return super().cursor(LockedCursor).executemany(*args)
 
     # -- the driver's methods, behind the lock --------------------------------------------------
 
     def create_function(self, name: str, *args: Any, **kwargs: Any) -> None:
-        """As the driver's; noted."""
         self._note(name)
         with self.lock:
             super().create_function(name, *args, **kwargs)
 
     def create_aggregate(self, name: str, *args: Any) -> None:
-        """As the driver's; noted."""
         self._note(name)
         with self.lock:
             super().create_aggregate(name, *args)
 
     def create_window_function(self, name: str, *args: Any) -> None:
-        """As the driver's; noted."""
         self._note(name)
         with self.lock:
             super().create_window_function(name, *args)
 
     def create_collation(self, name: str, *args: Any) -> None:
-        """As the driver's; noted."""
         self._note(name)
         with self.lock:
             super().create_collation(name, *args)
@@ -161,65 +153,60 @@ class LockedConnection(sqlite3.Connection):
     def _note(self, name: str) -> None:
         name = name.lower()
         self.made_by_user.add(name)
-        if (
-            self._guard is not None and name not in PINNED_FUNCTIONS
-        ):  # What came before is Django's.
+        # Django registers its own functions before the guard is installed.
+        if self._guard is not None and name not in PINNED_FUNCTIONS:
             self._of_project.add(name)
 
     def only_here(self, sql: str) -> str | None:
-        """Why a statement cannot be executed by appliers: it uses what only the project's code has."""
+        """Return why appliers cannot execute this SQL, if it uses a function that they lack."""
         if not self._of_project:
             return None
-        parts = [Token("mark", "", 0), *tokens(sql), Token("mark", "", 0)]
+        parts = [NO_TOKEN, *tokenize(sql), NO_TOKEN]
         for before, token, behind in zip(parts, parts[1:], parts[2:], strict=False):
-            if token.text.lower() in self._of_project:
-                if before.text.lower() == "collate":
-                    return f"the collation {token.text} {_ONLY_HERE}"
-                if behind.text == "(" and token.kind == "word":
-                    return f"the function {token.text}() {_ONLY_HERE}"
+            if token.unquoted.lower() in self._of_project:
+                if before.symbol == "COLLATE":
+                    return f"the collation {token.unquoted} {_ONLY_HERE}"
+                if behind.symbol == "(" and token.kind is TokenKind.WORD:
+                    return f"the function {token.unquoted}() {_ONLY_HERE}"
         return None
 
     def refuse_own_functions(self, table: str) -> None:
-        """Refuse a table that uses a function which the project has replaced: appliers use SQLite's."""
+        """Refuse a table whose definition uses one of the project's functions or collations."""
         if self._of_project:
-            for name, sql in self.rows(_DECLARATIONS_SQL, (table,)):
-                if reason := self.only_here(sql):
-                    _refuse(f'in "{name}" {reason}')
+            for each in objects_of(self, table):
+                if each.type in {"table", "index"} and (reason := self.only_here(each.sql or "")):
+                    _refuse(f'in "{each.name}" {reason}')
 
     def overrides(self, names: frozenset[str]) -> bool:
-        """Whether a function or collation of these names may be another one than SQLite's."""
+        """Return whether a function or collation of one of these names may not be SQLite's own."""
         return self._extensible or not names.isdisjoint(self.made_by_user)
 
     @property
     def is_customised(self) -> bool:
-        """Whether a query may give something else here than on a new connection."""
+        """Whether a query may give another result on this connection than on a new one."""
         has_like_pragma = self._guard is not None and self._guard.has_like_pragma
         has_factory = self._row_factory is not None or self._text_factory is not str
         return bool(self._of_project) or self._extensible or has_like_pragma or has_factory
 
     def enable_load_extension(self, *args: Any) -> None:
-        """As the driver's, where it has that; noted."""
+        """Allow extensions, and assume from now on that they may replace any function."""
         self._extensible = True
         with self.lock:
             super().enable_load_extension(*args)
 
     def set_trace_callback(self, *args: Any) -> None:
-        """As the driver's."""
         with self.lock:
             super().set_trace_callback(*args)
 
     def set_progress_handler(self, *args: Any, **kwargs: Any) -> None:
-        """As the driver's."""
         with self.lock:
             super().set_progress_handler(*args, **kwargs)
 
     def commit(self) -> None:
-        """As the driver's."""
         with self.lock:
             super().commit()
 
     def rollback(self) -> None:
-        """As the driver's."""
         with self.lock:
             super().rollback()
 
@@ -228,11 +215,10 @@ class LockedConnection(sqlite3.Connection):
             return super().__exit__(*error)
 
     def close(self) -> None:
-        """As the driver's."""
         with self.lock:
             super().close()
 
-    # -- what would lead past replication -------------------------------------------------------
+    # -- what would bypass replication ----------------------------------------------------------
 
     def guard_by(self, guard: Guard) -> None:
         """Have SQLite ask `guard` before it compiles a statement."""
@@ -240,7 +226,7 @@ class LockedConnection(sqlite3.Connection):
         super().set_authorizer(guard)
 
     def refuse_changes(self, sql: Any) -> None:
-        """Of rows, by the driver's own cursors: a replay would lack them."""
+        """Refuse a write on the driver's own cursors, which the history would miss in a replay."""
         guard = self._guard
         if guard is None or guard.expects_changes or not isinstance(sql, str):
             return
@@ -251,7 +237,7 @@ class LockedConnection(sqlite3.Connection):
             )
 
     def set_authorizer(self, *args: Any, **kwargs: Any) -> Never:
-        """Refused: there is one already, and SQLite has room for no other."""
+        """Refuse: SQLite allows one authorizer, and that is the guard."""
         _refuse(
             "set_authorizer() would take the place of the authorizer that keeps writes from "
             "slipping past replication"
@@ -267,7 +253,7 @@ class LockedConnection(sqlite3.Connection):
         readonly: bool = False,
         name: str = "main",
     ) -> sqlite3.Blob:
-        """To read only: what is written so fires no trigger, and the guard is not asked."""
+        """Open a blob for reading only. A write to it would pass neither triggers nor the guard."""
         if not readonly:
             _refuse(
                 f'blobopen() would write "{table}" on this machine alone. '
@@ -277,21 +263,21 @@ class LockedConnection(sqlite3.Connection):
             return super().blobopen(table, column, row, readonly=True, name=name)
 
     def deserialize(self, *args: Any, **kwargs: Any) -> Never:
-        """Refused: the connection would be one to a copy in memory."""
+        """Refuse: the connection would leave the replicated file for a copy in memory."""
         _refuse("deserialize() would have this connection leave the replicated database")
 
     def set_trigger_depth(self, depth: int) -> None:
-        """How deep triggers may go, for `Capture`."""
+        """Limit the depth of triggers. The capture sets 0 to forbid writes between transactions."""
         super().setlimit(sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH, depth)
 
     def setlimit(self, category: int, limit: int, /) -> int:
-        """As the driver's, but for what keeps changes out between transactions."""
+        """Set any of SQLite's limits except the depth of triggers, which the capture controls."""
         if category == sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH:
             _refuse("the limit of triggers' depth is what keeps changes to transactions")
         return super().setlimit(category, limit)
 
     def setconfig(self, op: int, enable: bool = True, /) -> None:  # noqa: FBT001, FBT002
-        """As the driver's since Python 3.12, where triggers, keys and schema stay as they are."""
+        """Set an option (Python 3.12 and later) if it affects no triggers, keys or schema."""
         if op not in _HARMLESS_SETTINGS:
             _refuse(
                 "setconfig() may not switch what replication rests on. For foreign keys there is "
@@ -301,19 +287,19 @@ class LockedConnection(sqlite3.Connection):
 
     @property
     def isolation_level(self) -> Any:
-        """None always: transactions are begun in so many words."""
+        """Always None, since the backend executes BEGIN itself."""
         return None
 
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
         if level is not None:
             _refuse("transactions of the driver's own. Use django.db.transaction")
-        if not self.in_transaction:  # Else the driver would commit.
+        if not self.in_transaction:  # Otherwise the driver would commit.
             _ISOLATION_LEVEL.__set__(self, None)
 
     @property
     def autocommit(self) -> int:
-        """The driver's control of transactions since Python 3.12: none."""
+        """Always the legacy setting (Python 3.12 and later), which leaves BEGIN to the backend."""
         return _LEGACY_TRANSACTION_CONTROL
 
     @autocommit.setter
@@ -327,40 +313,36 @@ def _refuse(reason: str) -> Never:
 
 
 class LockedCursor(sqlite3.Cursor):
-    """The driver's cursor, behind its connection's lock."""
+    """The driver's cursor, which takes its connection's lock for every call."""
 
     connection: LockedConnection
 
     def execute(self, *args: Any, **kwargs: Any) -> Self:
-        """As the driver's."""
         with self.connection.lock:
             self.connection.refuse_changes(args[0] if args else None)
             return super().execute(*args, **kwargs)
 
     def executemany(self, *args: Any, **kwargs: Any) -> Self:
-        """As the driver's."""
         with self.connection.lock:
             self.connection.refuse_changes(args[0] if args else None)
             return super().executemany(*args, **kwargs)
 
     def executescript(self, *args: Any, **kwargs: Any) -> Self:
-        """As the driver's."""
         with self.connection.lock:
             super().executescript(*args, **kwargs)
         return self
 
     def fetchone(self) -> Any:
-        """As the driver's."""
         with self.connection.lock:
             return super().fetchone()
 
     def fetchmany(self, *args: Any, **kwargs: Any) -> list[Any]:
-        """As the driver's."""
         with self.connection.lock:
             return super().fetchmany(*args, **kwargs)
 
     def fetchall(self) -> list[Any]:
-        """As the driver's; one that fails leaves no query under way, even if the error is kept."""
+        """Fetch all rows. After an error, close the cursor, which would otherwise pin
+        the snapshot."""
         with self.connection.lock:
             try:
                 return super().fetchall()
@@ -373,26 +355,22 @@ class LockedCursor(sqlite3.Cursor):
             return super().__next__()
 
     def close(self) -> None:
-        """As the driver's."""
         with self.connection.lock:
             super().close()
 
 
 class ApplicationCursor(LockedCursor):
-    """Made by `connection.connection.cursor()`: fetches with the application's factories."""
+    """The cursor that `connection.connection.cursor()` returns. It uses the project's factories."""
 
     def fetchone(self) -> Any:
-        """As the driver's."""
         return self.connection.fetch(super().fetchone)
 
     def fetchmany(self, *args: Any, **kwargs: Any) -> list[Any]:
-        """As the driver's."""
         return self.connection.fetch(
             lambda: super(ApplicationCursor, self).fetchmany(*args, **kwargs)
         )
 
     def fetchall(self) -> list[Any]:
-        """As the driver's."""
         return self.connection.fetch(super().fetchall)
 
     def __next__(self) -> Any:

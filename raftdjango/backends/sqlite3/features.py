@@ -1,4 +1,4 @@
-"""What differs from Django's SQLite features, and why."""
+"""The features in which this backend differs from Django's SQLite backend."""
 
 from __future__ import annotations
 
@@ -47,20 +47,20 @@ if django.VERSION >= (6, 1):
 
 
 class DatabaseFeatures(features.DatabaseFeatures):
-    """Django's, replicated."""
+    """Adds `select_for_update()` to the features of Django's SQLite backend."""
 
-    # The leader gives the rows to one transaction at a time.  FOR UPDATE does not appear in the SQL.
+    # The leader grants row locks. FOR UPDATE does not appear in the SQL.
     has_select_for_update = True
     supports_select_for_update_with_limit = True
     has_select_for_update_nowait = True
     has_select_for_update_skip_locked = True
     has_select_for_update_of = True
-    # More is protected than it asks for.
+    # `no_key=True` takes the same lock, which is stronger than it asks for.
     has_select_for_no_key_update = True
 
     @cached_property
     def supports_json_field(self) -> bool:  # type: ignore[override]
-        """Asked of the library instead of the file: system checks open no database for it."""
+        """Ask a database in memory, so that system checks need not open the replicated file."""
         with closing(sqlite3.connect(":memory:")) as connection:
             try:
                 connection.execute("SELECT json('{}')")
@@ -70,7 +70,7 @@ class DatabaseFeatures(features.DatabaseFeatures):
 
     @cached_property
     def django_test_skips(self) -> dict[str, set[str]]:  # type: ignore[override]
-        """Tests of Django's that mean something else here, by reason."""
+        """The tests of Django's own suite that do not apply to this backend, by reason."""
         return {
             **super().django_test_skips,
             "FOR UPDATE is not in the SQL, since SQLite does not know it": {

@@ -1,10 +1,11 @@
-"""A forked child opens connections of its own: gunicorn's `preload_app`, Celery's prefork, multiprocessing.
+"""Has a forked child open its own connections, as under gunicorn's `preload_app` or Celery's
+prefork.
 
-What SQLite remembers of a file's locks is the parent's, and so is the socket to the node.  So the child
-closes all that it has inherited: then SQLite learns anew what the child has locked, and the parent's locks
-stay.  That is harmless also in the midst of a transaction, since its pages never leave the connection's
-memory (`PRAGMA cache_spill`).  Only what another thread was just using cannot be closed: then the child can
-have no connection to that file.
+The child inherits the parent's socket to the raftnode, and SQLite's record of the parent's file
+locks. So it closes every inherited connection: SQLite then starts a new record, and the parent
+keeps its locks. This is safe even inside a transaction, whose pages never leave memory (`PRAGMA
+cache_spill`). A connection that another thread was using at the fork cannot be closed, and then the
+child cannot open that file at all.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class Inheritable(Protocol):
 
 _wrappers: weakref.WeakSet[Inheritable] = weakref.WeakSet()
 _left: dict[str, list[LockedConnection]] = {}
-"""By file: connections of the parent that could not be closed."""
+"""The inherited connections that could not be closed, by database file."""
 FORKED = (
     "This process was forked while another thread was using {!r}, and SQLite cannot open that file again "
     "in it. Start it another way: multiprocessing.get_context('forkserver')."
@@ -38,13 +39,14 @@ FORKED = (
 
 
 def notice(wrapper: Inheritable) -> None:
-    """Have a forked child begin without this wrapper's connections."""
+    """Call the wrapper's `forget_parent` in every child that is forked from now on."""
     _wrappers.add(wrapper)
 
 
 def close_inherited(raw: LockedConnection, path: str, *cursors: sqlite3.Cursor) -> None:
-    """In the child: have done with a connection that the parent goes on using."""
-    # Another thread may have been at it, which is not there any more to let go.
+    """In the child, close a connection that the parent goes on using."""
+    # A thread that held the lock at the fork does not exist in the child, and will never release
+    # it.
     if not raw.lock.acquire(blocking=False):
         _left.setdefault(path, []).append(raw)
         return
@@ -57,7 +59,7 @@ def close_inherited(raw: LockedConnection, path: str, *cursors: sqlite3.Cursor) 
 
 
 def check(path: str) -> None:
-    """Raise where this process can have no connection to the file."""
+    """Raise an error if this process cannot open the file because of how it was forked."""
     if path in _left:
         raise OperationalError(FORKED.format(path))
 

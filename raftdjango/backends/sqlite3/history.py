@@ -1,4 +1,4 @@
-"""What a block has executed so far, and what its code was told: enough to run it again without its code."""
+"""Records a transaction's statements and their answers, so that a replay needs none of its code."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ if TYPE_CHECKING:
 
 
 STEPS_MAX = 200_000
-"""Statements that are remembered; their parameters are what the journal holds as well."""
+"""A history keeps at most so many statements."""
 WRAPPERS_STEPS_MAX = 16
+"""Code that wraps Django's cursors may execute so many statements of its own after each one."""
 KEPT_BYTES_MAX = 1_000
-"""Of the rows of one result."""
+"""The history keeps the rows of a result up to this size, and only a hash of a larger one."""
 
 
-class Result:
-    """Names the rows that a query gave."""
+class ResultDigest:
+    """Identifies the rows that a query has returned, in a bounded amount of memory."""
 
     __slots__ = ("_digest", "_shown", "_size", "rows")
 
@@ -30,15 +31,15 @@ class Result:
         self._size = 0
         self._shown: list[str] = []
         self._digest: Any = None
-        """In place of `_shown`, where that would be much."""
+        """The hash that replaces `_shown` once the rows exceed `KEPT_BYTES_MAX`."""
         self.rows: list[tuple[Any, ...]] | None = []
-        """Themselves, while they are few: they tell which of them has changed."""
+        """The rows themselves while they are few, so that a conflict can name the changed one."""
         self.add(rows)
 
     def add(self, rows: Iterable[tuple[Any, ...]]) -> None:
-        """More rows."""
+        """Append further rows of the result."""
         for row in rows:
-            shown = repr(row)  # which tells 1 from 1.0
+            shown = repr(row)  # Unlike `==`, this tells 1 from 1.0.
             self._size += len(shown)
             if self.rows is not None and self._size <= KEPT_BYTES_MAX:
                 self.rows.append(row)
@@ -50,28 +51,29 @@ class Result:
                 self._shown.clear()
             self._digest.update(shown.encode("utf-8", "surrogatepass"))
 
-    def equals(self, other: Result) -> bool:
-        """Whether the same rows were given, in the same order."""
+    def equals(self, other: ResultDigest) -> bool:
+        """Return whether both results have the same rows in the same order."""
         if self._digest is None or other._digest is None:
             return self._digest is other._digest and self._shown == other._shown
         return bool(self._digest.digest() == other._digest.digest())
 
 
-class Answer:
-    """What a statement came to."""
+class StatementAnswer:
+    """What the project's code can learn from one statement: rows, row count, last key or error."""
 
     __slots__ = ("count", "count_seen", "error", "key", "key_seen", "result")
 
     def __init__(
-        self, result: Result | None, count: int = -1, key: int | None = None, error: str = ""
+        self, result: ResultDigest | None, count: int = -1, key: int | None = None, error: str = ""
     ) -> None:
         self.result = result
         self.count, self.key, self.error = count, key, error
         self.count_seen = self.key_seen = False
-        """Whether the block's code has asked for it."""
+        """Whether the project's code has read `rowcount`, and whether it has read `lastrowid`."""
 
-    def holds(self, now: Answer) -> bool:
-        """Whether the block's code would be told the same now."""
+    def holds(self, now: StatementAnswer) -> bool:
+        """Return whether `now` is the same answer, as far as the project's code has looked
+        at it."""
         if self.result is None or now.result is None:
             same = self.result is now.result
         else:
@@ -85,28 +87,27 @@ class Answer:
 
 
 @immutable
-class Step:
-    """A statement that a block has executed."""
+class HistoryStep:
+    """A statement that the transaction has executed, with its answer."""
 
     sql: str
     params: Any
     many: bool
     as_statement: bool
-    answer: Answer
+    answer: StatementAnswer
 
     @property
     def kind(self) -> Kind:
-        """How it has to be executed."""
         return classify(self.sql)
 
 
 @dataclass(slots=True)
 class History:
-    """The steps of one transaction, bounded in number."""
+    """What one transaction has done so far."""
 
-    steps: list[Step] = field(default_factory=list)
+    steps: list[HistoryStep] = field(default_factory=list)
     count: int = 0
-    """How many there were.  Beyond `STEPS_MAX` none are kept, and the transaction cannot be replayed."""
+    """The number of statements. Beyond `STEPS_MAX` none is kept, and no replay is possible."""
     snapshot: Snapshot = field(default_factory=Snapshot)
     """The snapshot on which all these answers hold."""
     savepoints: list[str] = field(default_factory=list)
@@ -120,8 +121,8 @@ class History:
         """Whether all steps are kept."""
         return self.count == len(self.steps)
 
-    def add(self, step: Step) -> None:
-        """Note that one more was done."""
+    def add(self, step: HistoryStep) -> None:
+        """Append a step, or only count it if the history has grown too long."""
         if self.complete and self.count < STEPS_MAX:
             self.steps.append(step)
         else:
@@ -139,21 +140,21 @@ class History:
             return False
         return True
 
-    def forget(self, answer: Answer) -> None:
-        """Take a query back: its code will not be told this answer."""
+    def forget(self, answer: StatementAnswer) -> None:
+        """Remove a query whose answer the project's code will not get."""
         for place in self._latest():
             if self.steps[place].answer is answer:
                 del self.steps[place]
                 self.count -= 1
                 return
 
-    def rewrite(self, old_sql: str, rewrite: Callable[[Step], Step]) -> None:
-        """Have a replay execute something else in place of the last statement with this text."""
+    def rewrite(self, old_sql: str, rewrite: Callable[[HistoryStep], HistoryStep]) -> None:
+        """Have a replay execute something else in place of the last statement with this SQL."""
         for place in self._latest():
             if old_sql in self.steps[place].sql:  # A tracer may have added a comment.
                 self.steps[place] = rewrite(self.steps[place])
                 return
 
     def _latest(self) -> range:
-        """Whatever wraps Django's cursors may have executed a few statements of its own since."""
+        """Return the positions of the last few steps, the latest first."""
         return range(len(self.steps))[::-1][:WRAPPERS_STEPS_MAX]

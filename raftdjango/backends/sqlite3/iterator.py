@@ -1,9 +1,9 @@
-"""`iterator()`: results too large to buffer, read from connections of their own.
+"""Cursors for `QuerySet.iterator()`, whose results may be too large for memory.
 
-Outside blocks each running iteration has a read-only connection of its own, since an unfinished
-SELECT holds its connection's snapshot fast.  Inside a block the rows must come from the block's own
-transaction; there they are buffered, in a temporary file when they are many.  So they are on a
-connection to which the project has added functions or collations, which another connection would lack.
+Outside of transactions each iteration streams from a read-only connection of its own, since an
+unfinished SELECT pins its connection's snapshot. Inside a transaction the rows must come from that
+transaction, so the cursor reads them all and spills them to a temporary file. It does the same if
+the project has added functions or collations, which another connection would lack.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from raftdjango.backends.sqlite3.capture.guard import Guard
 from raftdjango.backends.sqlite3.connection import LockedConnection
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
-from raftdjango.backends.sqlite3.history import Result
+from raftdjango.backends.sqlite3.history import ResultDigest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -31,12 +31,12 @@ ROWS_IN_MEMORY_MAX = 10_000
 
 
 class ReadOnlyConnection(LockedConnection):
-    """Under a guard that never heard of a transaction, so that no write is let pass."""
+    """A connection whose guard never sees a transaction begin, and so refuses every write."""
 
     guard: Guard
 
     def forbid_writes(self) -> None:
-        """Begin to read only: Django is done with setting it up."""
+        """Install the guard, once Django has set the connection up."""
         self.isolation_level = None
         self.execute("PRAGMA query_only = ON")
         self.guard = Guard({}, self.lock)
@@ -44,45 +44,44 @@ class ReadOnlyConnection(LockedConnection):
 
 
 class ChunkPool:
-    """Read-only connections of one wrapper."""
+    """Keeps a few read-only connections of one `DatabaseWrapper` for its next iterations."""
 
     def __init__(self) -> None:
         self._idle: list[ReadOnlyConnection] = []
-        self.lent: WeakSet[ChunkedCursor] = WeakSet()
-        """Cursors that are read from."""
+        self.in_use: WeakSet[ChunkedCursor] = WeakSet()
+        """The cursors of the iterations that are running."""
         self._closed = False
 
     def take(self) -> ReadOnlyConnection | None:
-        """A connection that is not read from."""
+        """Return an idle connection, or None if the caller has to open one."""
         self._closed = False
         return self._idle.pop() if self._idle else None
 
     def give_back(self, connection: ReadOnlyConnection) -> None:
-        """Done with it."""
+        """Keep the connection of a finished iteration, or close it if the pool is full
+        or closed."""
         if len(self._idle) < IDLE_MAX and not self._closed:
             self._idle.append(connection)
         else:
             connection.close()
 
     def close(self) -> None:
-        """Close those that are idle; the others follow with their cursors."""
+        """Close the idle connections. The others are closed when their iterations end."""
         self._closed = True
         while self._idle:
             self._idle.pop().close()
 
 
 class ChunkedCursor(SQLiteCursorWrapper):
-    """Streams from a connection of its own."""
+    """Streams the rows of a query from a read-only connection of its own."""
 
     connection: ReadOnlyConnection
     pool: ChunkPool | None = None
 
     def execute(self, query: str, params: Any = None) -> Self:
-        """Execute a query."""
         return self._guarded(super().execute, query, params)
 
     def executemany(self, query: str, param_list: Any) -> Self:
-        """Execute a statement for each set of parameters, which nothing that reads needs."""
         return self._guarded(super().executemany, query, param_list)
 
     def _guarded(self, execute: Callable[[str, Any], Any], query: str, params: Any) -> Self:
@@ -97,22 +96,23 @@ class ChunkedCursor(SQLiteCursorWrapper):
         return self
 
     def close(self) -> None:
-        """Give the connection back."""
+        """Close the cursor, and return its connection to the pool."""
         super().close()
         pool, self.pool = self.pool, None
         if pool is not None:
-            pool.lent.discard(self)
+            pool.in_use.discard(self)
             pool.give_back(self.connection)
 
 
 class SpillingCursor(ReplicatedCursor):
-    """On the wrapper's own connection: buffers many rows in a temporary file."""
+    """Reads a result on the transaction's connection, and buffers a large one in a
+    temporary file."""
 
-    _result: Result | None = None
+    _result: ResultDigest | None = None
     _spilled: Iterator[tuple[Any, ...]] | None = None
 
     def run(self, query: str, params: Any, *, many: bool) -> None:
-        """Execute and read to the end, at most `ROWS_IN_MEMORY_MAX` rows in memory."""
+        """Read the whole result, with at most `ROWS_IN_MEMORY_MAX` rows in memory."""
         self._spilled = None
         self.rows = self.answer = None
         SQLiteCursorWrapper.execute(self, query, params)
@@ -123,8 +123,8 @@ class SpillingCursor(ReplicatedCursor):
         else:
             self.rows = deque(first)
 
-    def result(self) -> Result | None:
-        """Taken while spilling, if that was done."""
+    def result(self) -> ResultDigest | None:
+        """Return a digest of all rows, including those in the temporary file."""
         return self._result or super().result()
 
     def _next_rows(self) -> list[tuple[Any, ...]]:
@@ -132,7 +132,7 @@ class SpillingCursor(ReplicatedCursor):
 
     def _spill(self, rows: list[tuple[Any, ...]]) -> None:
         file = tempfile.TemporaryFile(prefix="raftdjango-rows-")  # noqa: SIM115 - by its reader
-        self._result = Result()
+        self._result = ResultDigest()
         while rows:
             self._result.add(rows)
             pickle.dump(rows, file)
@@ -141,13 +141,11 @@ class SpillingCursor(ReplicatedCursor):
         self._spilled = _unpickled(file)
 
     def fetchone(self) -> Any:
-        """The next row, or None."""
         if self._spilled is None:
             return super().fetchone()
-        return self.made(next(self._spilled, None))
+        return self.apply_row_factory(next(self._spilled, None))
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
-        """The next rows."""
         if self._spilled is None:
             return super().fetchmany(size)
         rows = []
@@ -155,19 +153,22 @@ class SpillingCursor(ReplicatedCursor):
             row = next(self._spilled, None)
             if row is None:
                 break
-            rows.append(self.made(row))
+            rows.append(self.apply_row_factory(row))
         return rows
 
     def fetchall(self) -> list[Any]:
-        """All rows that are left."""
-        return super().fetchall() if self._spilled is None else list(map(self.made, self._spilled))
+        return (
+            super().fetchall()
+            if self._spilled is None
+            else list(map(self.apply_row_factory, self._spilled))
+        )
 
     def __iter__(self) -> Self:
         return self
 
 
 def _unpickled(file: Any) -> Iterator[tuple[Any, ...]]:
-    # A file of this process, unlinked at birth: no other process writes it.
+    # Unpickling is safe: the file has no name, so no other process can write to it.
     with file:
         while True:
             try:

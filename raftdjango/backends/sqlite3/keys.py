@@ -1,8 +1,9 @@
-"""Automatic keys are SQLite's own.  This module keeps them for a transaction that yields the write lock.
+"""Keeps the automatic keys of a transaction that yields the write lock.
 
-SQLite counts on from the largest key that a table has had.  So the next holder would be told the keys that this
-one was told.  To prevent that, a transaction that yields reserves them by a `KeyLease`, and every holder counts
-on from behind the leases.  In its replay it gives its keys as parameters: see `Keys.pin`.
+SQLite chooses these keys, counting on from the largest that a table has had. After a yield, the
+next holder would get the keys that this transaction's code already knows. So a transaction that
+yields reserves them with a `KeyLease`, and every holder counts on from behind all leases. A replay
+then gives the keys as parameters: see `Keys.pin`.
 """
 
 from __future__ import annotations
@@ -21,50 +22,55 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Capture
-    from raftdjango.backends.sqlite3.history import Step
+    from raftdjango.backends.sqlite3.history import HistoryStep
     from raftdjango.client import NodeClient
     from raftdjango.entries import Operation
 
 RESERVE_S = 5.0
-"""How long a transaction waits for a lease.  Without one it only risks a conflict."""
+"""How long a transaction waits for a lease. Without the lease it only risks a conflict."""
 _COUNTERS = "SELECT name, max(CAST(seq AS INTEGER)) FROM main.sqlite_sequence GROUP BY name"
 _LEASED = "SELECT table_name, next_key - 1 FROM main.raftdjango_key"
 
 
-class ToldKeys(NamedTuple):
+class ReturnedKeys(NamedTuple):
     """The keys that one of Django's INSERTs has returned."""
 
     sql: str
     table: str
     by_place: Iterable[tuple[int, int]]
-    """Each key, behind the place of the parameter that was NULL for it."""
+    """Pairs of the position of a parameter that was NULL, and the key that SQLite chose for it."""
 
 
 class Keys:
-    """The automatic keys of one transaction.  All dictionaries are by table."""
+    """Tracks the automatic keys of one transaction. Every dictionary maps a table to a key."""
 
     def __init__(self, capture: Capture) -> None:
         self._capture = capture
         self._counted_from: dict[str, int] = {}
         """SQLite's counter when the local transaction began."""
         self._taken: dict[str, int] = {}
-        """The largest key that was used or leased then."""
+        """The largest key that anyone had used or leased when the local transaction began."""
         self._counted: dict[str, int] = {}
-        """SQLite's counter when it ended, if that was larger."""
+        """SQLite's counter when the local transaction ended, if that is beyond `_taken`."""
         self._used: dict[str, int] = {}
         """The largest key that this transaction has used."""
-        self._told: dict[str, int] = {}
-        """The first key that its code knows and that is not reserved."""
+        self._unreserved: dict[str, int] = {}
+        """The first key that the project's code knows and that no lease protects."""
         self._reserved: dict[str, range] = {}
 
     def count_behind_leases(self) -> str | None:
-        """Raise SQLite's counters in the new local transaction; name a table whose told keys others have taken."""
+        """Raise SQLite's counters past all leases, in a local transaction that has just begun.
+
+        Return a table in which others have taken a key that this transaction's code knows, if there
+        is one.
+        """
         connection, counters = self._capture.connection, self._counters()
         self._taken, self._used = dict(counters), {}
         for table, leased in connection.rows(_LEASED):
             self._taken[table] = max(leased, counters.get(table, 0))
             own = self._reserved.get(table, range(0))
-            # If its own lease is the last, SQLite chooses the same keys again, also for raw SQL.
+            # If this transaction's lease is the last, SQLite chooses the same keys again, also for
+            # raw SQL.
             last = own.start - 1 if leased in own else leased
             if last > counters.get(table, 0):
                 with self._capture.guard.unlocked():
@@ -72,18 +78,20 @@ class Keys:
                     connection.rows("INSERT INTO main.sqlite_sequence VALUES (?, ?)", (table, last))
                 counters[table] = last
         self._counted_from = counters
-        return next((t for t, key in self._told.items() if key <= self._taken.get(t, 0)), None)
+        return next(
+            (t for t, key in self._unreserved.items() if key <= self._taken.get(t, 0)), None
+        )
 
-    def pin(self, told: ToldKeys, step: Step) -> Step:
-        """The INSERT as a replay executes it: with the keys that SQLite has chosen in place of NULL."""
-        table, params = told.table, list(step.params)
+    def pin(self, returned: ReturnedKeys, step: HistoryStep) -> HistoryStep:
+        """Return the INSERT for a replay, with the keys that SQLite has chosen in place of NULL."""
+        table, params = returned.table, list(step.params)
         counted_from, taken = self._counted_from.get(table, 0), self._taken.get(table, 0)
-        for place, key in told.by_place:
-            # An upsert also tells the keys of rows that were there.
+        for place, key in returned.by_place:
+            # An upsert also returns the keys of rows that existed before.
             if params[place : place + 1] == [None] and key > counted_from:
                 params[place] = key
                 if key > taken:
-                    self._told.setdefault(table, key)
+                    self._unreserved.setdefault(table, key)
                     self._used[table] = max(key, self._used.get(table, 0))
         return replace(step, params=tuple(params))
 
@@ -98,7 +106,11 @@ class Keys:
     def reserve_ignored(
         self, client: NodeClient, token: bytes, operations: Sequence[Operation]
     ) -> None:
-        """Before the commit: lease the keys that SQLite has spent on ignored rows, which no entry carries."""
+        """Before the commit, lease the keys that SQLite has spent on rows that it then ignored.
+
+        The entry has no such rows, so the appliers' counters would otherwise stay lower than stock
+        SQLite's.
+        """
         unseen = dict(self._counted)
         for each in reversed(operations if unseen else ()):
             if type(each) is Insert and (unseen.get(each.table.name),) == each.table.key_of(
@@ -112,7 +124,8 @@ class Keys:
             self.reserve(client, token)
 
     def reserve(self, client: NodeClient, token: bytes) -> bool:
-        """Lease the used keys while the transaction has the write lock; return whether it has them all."""
+        """Lease the used keys while the transaction has the write lock. Return whether it
+        got all."""
         used, self._used = self._used, {}
         has_all = True
         for table, last in used.items():
@@ -125,12 +138,12 @@ class Keys:
                 verdict = client.propose(command.proposal_id, encoded, timeout_s=RESERVE_S).verdict
             if verdict is None:
                 return False
-            if verdict.kind is not VerdictKind.APPLIED or verdict.first_key > self._told.get(
+            if verdict.kind is not VerdictKind.APPLIED or verdict.first_key > self._unreserved.get(
                 table, first
             ):
                 has_all = False
                 continue
-            self._told.pop(table, None)
+            self._unreserved.pop(table, None)
             own = self._reserved.setdefault(table, range(first, first))
             if own.stop == first:
                 self._reserved[table] = range(own.start, last + 1)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3 import autocommit, explain
-from raftdjango.backends.sqlite3.cursor import Unexecuted
+from raftdjango.backends.sqlite3 import autocommit
+from raftdjango.backends.sqlite3.cursor import UnexecutedResult
+from raftdjango.sql.explain import Explainer
 from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
@@ -25,11 +26,12 @@ _ACTIONS_SQL = (
 def count_instead(
     capture: Capture, proposer: Proposer, statement: UserStatement
 ) -> ChangeWhere | None:
-    """Count the rows of a DELETE in a transaction; if they are many and it cannot fail, answer it with their number."""
-    quoted = autocommit.target_table(capture, statement) if capture.is_current else None
-    change = (
-        None if quoted is None else autocommit.by_condition(capture, proposer, quoted, statement)
-    )
+    """Answer a DELETE with the number of its rows, and return its condition as an operation.
+
+    Return None, and leave the cursor alone, if the rows are few or if deleting them could fail.
+    """
+    table = autocommit.target_table(capture, statement) if capture.is_current else None
+    change = None if table is None else autocommit.by_condition(capture, proposer, table, statement)
     if change is None or not capture.minds_foreign_keys():
         return None
     rows = f"FROM {quote(change.table.name)} {change.sql}"
@@ -38,11 +40,13 @@ def count_instead(
         ((found,),) = capture.connection.rows(count, (*change.parameters, most))
         if found < DELETED_ROWS_MIN:
             return None
-    program = explain.program(capture, f"DELETE {rows}", change.parameters)
+    program = Explainer(capture.connection.rows, capture.guard).program(
+        f"DELETE {rows}", change.parameters
+    )
     checks_at_once = any(
         opcode == "FkCounter" and not deferred for _, opcode, deferred, *_ in program
     )
     if checks_at_once or capture.connection.rows(_ACTIONS_SQL, (change.table.name,)):
         return None
-    statement.cursor.answer_unexecuted(Unexecuted(found))
+    statement.cursor.answer_unexecuted(UnexecutedResult(found))
     return change

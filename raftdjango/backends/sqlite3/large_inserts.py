@@ -1,11 +1,12 @@
-"""Large inserts travel in pieces, ahead of their write-set, so that other writes get in between.
+"""Sends the rows of a large insert in pieces, so that other writes get in between.
 
-Each piece is an entry that stages rows on every node (`applier/staging.py`).  The write-set then names the
-pieces, and SQLite copies their rows into the table: all or none, as ever.  Afterwards the worker has the
-pieces deleted.
+Each piece is an entry that stages rows on every node (`applier/staging.py`). The write-set then
+names the pieces, and SQLite copies all their rows into the table, or none. Afterwards the worker
+has the pieces deleted.
 
-Only a transaction that has read nothing and only inserts travels so, since only constraints decide whether it
-still holds.  It reserves its keys and gives the write lock back before it sends the first piece.
+Only a transaction that has read nothing and only inserts is sent this way, since constraints alone
+decide whether it may commit. It reserves its keys and gives the write lock back before it sends the
+first piece.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from django.db import DatabaseError
 
-from raftdjango.backends.sqlite3.blind.by_key import read_insert, size_of
+from raftdjango.backends.sqlite3.blind.by_key import read_insert
 from raftdjango.backends.sqlite3.capture.journal import operations
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
@@ -36,13 +37,14 @@ from raftdjango.entries import (
 from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_LEVEL
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.sql.classify import Kind
+from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.cursor import UserStatement
-    from raftdjango.backends.sqlite3.history import Step
+    from raftdjango.backends.sqlite3.history import HistoryStep
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.client import NodeClient
@@ -51,25 +53,25 @@ if TYPE_CHECKING:
 PIECE_BYTES, PIECE_ROWS = 2 * 1024 * 1024, 10_000
 """A piece ends with the row that reaches one of these."""
 PIECES_MIN = 3
-"""Rows that would make fewer travel in the write-set: staging writes each row twice."""
+"""Rows that would fill fewer pieces stay in the write-set, since staging writes each row twice."""
 UNSTAGED_AT_ONCE = 3
-"""Pieces.  Deleting them is quicker than storing them."""
+"""One entry deletes so many pieces, since deleting is quicker than storing."""
 UNSTAGE_S = 5.0
-"""How long a worker waits for them to be deleted.  The applier prunes what is left."""
+"""How long a worker waits for its pieces to be deleted. The applier prunes any that are left."""
 
 
 def is_large(rows: int, size: int) -> bool:
-    """Whether so many rows, of `size` bytes together, may make enough pieces."""
+    """Return whether so many rows, of `size` bytes together, may fill enough pieces."""
     return rows >= PIECES_MIN and max(rows / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
 
 
 def fits(
     local: LocalTransaction,
     proposer: Proposer,
-    statements: Sequence[UserStatement | Step],
+    statements: Sequence[UserStatement | HistoryStep],
     journal: Journal,
 ) -> bool:
-    """Whether the transaction is large, has read nothing, and only inserts."""
+    """Return whether the transaction is large, has read nothing, and only inserts."""
     rows = len(journal.entries)
     if rows < PIECES_MIN or proposer.fence:
         return False  # A migration's lock may run out between the pieces.
@@ -84,7 +86,7 @@ def fits(
             return False
         rows, size = rows - insert.rows, size + size_of(each.params)
     return (
-        not rows  # An INSERT that has failed has told of the rows in its way.
+        not rows  # A failed INSERT is a read: it has shown that a row is in the way.
         and is_large(len(journal.entries), size)
         and not journal.has_raw_text
         and size < STAGED_BYTES_MAX
@@ -108,7 +110,7 @@ def staged(proposer: Proposer, journal: Journal) -> Iterator[tuple[Operation, ..
 
 
 def _split(inserts: Sequence[Insert]) -> tuple[list[Stage], tuple[Operation, ...]]:
-    """The pieces, and the operations of the write-set that names them."""
+    """Return the pieces, and the operations of the write-set that names them."""
     pieces: list[Stage] = []
     rest: list[Operation] = []
     first = secrets.randbits(62)
@@ -119,7 +121,8 @@ def _split(inserts: Sequence[Insert]) -> tuple[list[Stage], tuple[Operation, ...
             rest += run
         else:
             pieces += cut
-            # One statement for all: each would journal the pages of the table's indexes anew.
+            # One statement copies all pieces. With one each, SQLite would journal the index pages
+            # each time.
             rest.append(InsertStaged(table, first, len(run)))
             first += len(run)
     return pieces, tuple(rest)
@@ -135,7 +138,7 @@ def _cut(rows: tuple[Row, ...], first: int) -> Iterator[Stage]:
 
 
 def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:
-    """Have every node store the pieces.  After an error the transaction has written nothing."""
+    """Have every node store the pieces. If this raises, the transaction has written nothing."""
     for number, piece in enumerate(pieces, 1):
         try:
             verdict = _propose(client, piece, get_settings().commit_timeout_s)
@@ -149,7 +152,7 @@ def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:
 
 
 def unstage(client: NodeClient, pieces: Sequence[Stage]) -> None:
-    """Have the pieces deleted.  No error here may hide what became of the transaction."""
+    """Have the pieces deleted. Errors are ignored, so that none hides the commit's own outcome."""
     with suppress(DatabaseError):
         for at in range(0, len(pieces), UNSTAGED_AT_ONCE):
             count = sum(len(piece.rows) for piece in pieces[at : at + UNSTAGED_AT_ONCE])
@@ -157,6 +160,6 @@ def unstage(client: NodeClient, pieces: Sequence[Stage]) -> None:
 
 
 def _propose(client: NodeClient, body: Stage | Unstage, timeout_s: float) -> Verdict:
-    """Unlike `commit.propose_body`, this does not count as a write of the request."""
+    """Propose past `Proposer.propose`, so that a piece does not count as a write of the request."""
     command = Command(proposal_ids.next(), client.cluster_time_ms() + int(timeout_s * 2000), body)
     return client.propose(command.proposal_id, encode_command(command), timeout_s=timeout_s).verdict

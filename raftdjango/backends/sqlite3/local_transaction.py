@@ -1,4 +1,5 @@
-"""SQLite's own transaction on this machine's file.  A worker writes in it and always rolls it back."""
+"""SQLite's own transaction on this machine's file. A worker writes in it and always rolls
+it back."""
 
 from __future__ import annotations
 
@@ -25,8 +26,8 @@ NOT_SET_UP = (
 )
 
 
-class State(Enum):
-    """How far the local transaction has come."""
+class LocalState(Enum):
+    """Whether the local transaction is closed, reads, or holds SQLite's write lock."""
 
     IDLE = "no transaction"
     READING = "begun, on a snapshot"
@@ -35,7 +36,7 @@ class State(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The last entry that a transaction sees."""
+    """Identifies a state of the database by the last entry that was applied to it."""
 
     schema_version: int = 0
     index: int = 0
@@ -43,17 +44,17 @@ class Snapshot:
 
 
 class Interrupted(Exception):
-    """The transaction has to yield in the middle of a statement, which begins anew afterwards."""
+    """The transaction has to yield during a statement, and then executes that statement again."""
 
 
 class LocalTransaction:
-    """The transaction of one connection to the local file."""
+    """Opens and rolls back SQLite's transactions on one connection, and runs statements in them."""
 
     def __init__(self, capture: Capture) -> None:
         self.connection = capture.connection
         self.capture = capture
         self.guard = capture.guard
-        self.state = State.IDLE
+        self.state = LocalState.IDLE
         self._interrupting = threading.Lock()
         self._is_running = self._was_interrupted = False
 
@@ -69,13 +70,14 @@ class LocalTransaction:
             return None
 
     def open_to_read(self) -> None:
-        """Begin; SQLite takes the snapshot at the first read."""
+        """Begin a transaction. SQLite takes its snapshot at the first read."""
         with self.guard.unlocked():
             self.connection.rows("BEGIN")
-        self.state, self.guard.transaction_open = State.READING, True
+        self.state, self.guard.transaction_open = LocalState.READING, True
 
     def open_to_write(self, wait_s: float) -> bool:
-        """Begin with SQLite's write lock; return False if another process keeps that for `wait_s`."""
+        """Begin with SQLite's write lock. Return False if another process keeps that
+        for `wait_s`."""
         connection, capture = self.connection, self.capture
         usual_ms = self.busy_timeout_ms()
         connection.rows(f"PRAGMA busy_timeout = {int(1000 * wait_s)}")
@@ -94,16 +96,16 @@ class LocalTransaction:
             return False
         finally:
             connection.rows(f"PRAGMA busy_timeout = {usual_ms}")
-        self.state, self.guard.transaction_open = State.WRITING, True
+        self.state, self.guard.transaction_open = LocalState.WRITING, True
         self.guard.let_pass |= not capture.minds_foreign_keys()
         capture.allow_changes()
         return True
 
     def close(self) -> None:
-        """Roll back.  Changes are forbidden first, so that no moment is without a guard."""
+        """Roll back. Writes are forbidden first, so that none can slip in after the rollback."""
         with self.connection.lock:
             self.capture.forbid_changes()
-            self.state, self.guard.transaction_open = State.IDLE, False
+            self.state, self.guard.transaction_open = LocalState.IDLE, False
             self._was_interrupted = False
             if self.connection.in_transaction:
                 with self.guard.unlocked():
@@ -112,7 +114,7 @@ class LocalTransaction:
             self.capture.forget_statements()
 
     def snapshot(self) -> Snapshot:
-        """Read which entry the connection sees now."""
+        """Return the state of the database that the connection sees now."""
         try:
             found = self.connection.rows(STATE_SQL)
         except sqlite3.OperationalError as error:
@@ -124,20 +126,22 @@ class LocalTransaction:
         return Snapshot(*found[0])
 
     def interrupt(self) -> None:
-        """From another thread: break off the statement that keeps the applier waiting, if one runs."""
+        """Break off a running statement that keeps the applier waiting. Another thread
+        calls this."""
         with self._interrupting:
-            if self._is_running and self.state is State.WRITING:
+            if self._is_running and self.state is LocalState.WRITING:
                 self._was_interrupted = True
                 self.connection.interrupt()
 
     def run(self, execute: Callable[[], Any]) -> None:
-        """Execute one of the project's statements, with capture in place for every table that it writes."""
+        """Execute one of the project's statements, with capture triggers on every table
+        it writes."""
         with self.connection.lock, self.guard.statement():
             while missing := self._try(execute):
                 self.capture.install(missing)
 
     def _try(self, execute: Callable[[], Any]) -> str | None:
-        """Execute it, or name a table that it would write without capture."""
+        """Execute the statement, or return a table that it would write without capture triggers."""
         guard = self.guard
         guard.forget()
         try:
@@ -150,7 +154,7 @@ class LocalTransaction:
                 raise guard.refusal from error
             if guard.missing is None:
                 raise
-            if self.state is not State.WRITING:
+            if self.state is not LocalState.WRITING:
                 raise NotReplicable(
                     f'Not replicable: the write of "{guard.missing}" was not '
                     "recognised as one in this statement."
@@ -158,6 +162,6 @@ class LocalTransaction:
             return guard.missing
         finally:
             self._is_running = False
-            with self._interrupting:  # No interrupt may meet the backend's own next statement.
+            with self._interrupting:  # No interrupt may hit the backend's next statement.
                 pass
         return None

@@ -1,4 +1,7 @@
-"""The group's migration lock, taken through the log: of several `migrate` started at once, one works."""
+"""The migration lock, which lets one of several `migrate` commands work while the others wait.
+
+The lock is a lease in the replicated database, taken and renewed through the log.
+"""
 
 from __future__ import annotations
 
@@ -27,18 +30,18 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.migrations")
 
 LEASE_MS = 30 * 1000
-"""Held so long if its holder dies."""
+"""The lock ends so long after the last renewal, in case its holder has died."""
 RENEW_S = 10.0
 POLL_S = 0.5
 SECRET_BYTES = 16
 
 
 class MigrationLease:
-    """The lock of one `migrate`.
+    """One `migrate` command's claim to the migration lock.
 
-    What says that nothing is migrated twice is not its time: the clock of a stopped process stands
-    still.  Each entry of the connection that migrates names the holder, and is void wherever in the
-    log another holder has had the lock since (the write-set's `fence`).
+    Safety does not rest on the lease's time, which a stopped process cannot watch. Each write-set
+    of the migrating connection names the holder (its `fence`), and the appliers reject it if
+    another command has had the lock since.
     """
 
     def __init__(self, replication: Replication) -> None:
@@ -46,21 +49,21 @@ class MigrationLease:
         name = f"{get_settings().node_id} (process {os.getpid()})"
         self.holder = os.urandom(SECRET_BYTES) + name.encode()
         self.lost = False
-        """Another has had it since: this one never has it again."""
+        """Whether another command has had the lock since this one took it. That is final."""
 
     def take(self, *, renew: bool = False) -> bool:
-        """Take it, or renew it if no other has had it since; False: another has (had) it."""
+        """Take or renew the lock. Return False if another command has it, or had it meanwhile."""
         until_ms = self.replication.client.cluster_time_ms() + LEASE_MS
         return self._propose(MigrationLock(self.holder, until_ms, renew=renew))
 
     def renew(self) -> None:
-        """Hold it for another while."""
+        """Extend the lease, or raise `MigrationLockLost`."""
         self.lost = self.lost or not self.take(renew=True)
         if self.lost:
             raise MigrationLockLost(MIGRATION_LOCK_LOST)
 
     def release(self) -> None:
-        """Give it back."""
+        """Give the lock back."""
         self._propose(MigrationLock(self.holder, 0, release=True))
 
     def _propose(self, body: MigrationLock) -> bool:
@@ -73,9 +76,9 @@ class MigrationLease:
 def migration_lock(
     replication: Replication, *, on_wait: Callable[[str], None]
 ) -> Iterator[MigrationLease]:
-    """Hold the lock, on a view that has everything that its last holder wrote.
+    """Hold the lock, once this machine shows everything that the last holder has written.
 
-    `on_wait` is told the holder, and told again when another process gets it first.
+    While waiting, call `on_wait` with the name of each holder that comes first.
     """
     lock = MigrationLease(replication)
     told = ""
@@ -99,7 +102,7 @@ def migration_lock(
         try:
             lock.release()
         except ReplicationError as error:
-            # What was done stays done; the next one waits until the lock runs out.
+            # The migrations stay applied. The next command waits until the lease runs out.
             logger.warning(
                 "This migrate could not give its lock back; the next one begins within half a minute: %s",
                 error,
@@ -110,13 +113,14 @@ def _take(lock: MigrationLease) -> bool:
     try:
         return lock.take()
     except CommitUncertain:
-        return False  # A migration on this machine keeps the applier waiting.  To take it twice is harmless.
+        # A migration on this machine keeps the applier waiting. Asking again is harmless.
+        return False
 
 
 def present_holder(replication: Replication) -> str:
-    """The holder of the lock, as far as this node knows; empty if it looks free.
+    """Return the name of the lock's holder, or "" if the lock looks free.
 
-    A look at the local database: processes that wait do not fill the log with questions.
+    This reads the local database, so that waiting commands do not fill the log with their attempts.
     """
     lock = Lock.objects.using(replication.django.alias).filter(pk="migration").first()
     if lock is None or lock.until_ms < replication.client.cluster_time_ms():
@@ -128,7 +132,7 @@ def present_holder(replication: Replication) -> str:
 def _kept(lock: MigrationLease) -> Iterator[None]:
     """Renew the lock from another thread: one migration may take longer than the lease."""
     if not lock.replication.transaction.takes_locks:
-        yield  # Inside a test's transaction there is no other.
+        yield  # No other connection could write the renewal.
         return
     ended = threading.Event()
     alias = lock.replication.django.alias

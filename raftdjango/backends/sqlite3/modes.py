@@ -1,4 +1,4 @@
-"""When a transaction takes the write lock, and how long it may keep it: `OPTIONS["transaction_mode"]`."""
+"""Transaction modes, which say when a transaction takes the write lock and how long it keeps it."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ class Mode(NamedTuple):
     name: str | None = None
     """IMMEDIATE, DEFERRED, or None where the project has set no mode."""
     idle_s: float | None = None
-    """How long the holder may execute nothing while others wait; None leaves that to the settings."""
+    """How long the holder may execute nothing while others wait; None leaves that to
+    the settings."""
     limit_s: float = LIMIT_S
+    """How long a busy holder may keep others waiting."""
 
 
 _chosen: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar(
@@ -32,7 +34,7 @@ _chosen: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar(
 
 @contextmanager
 def choose(mode: Mode, alias: str | None) -> Iterator[None]:
-    """Give the mode to the transactions that begin inside: those of one database, or with None of all."""
+    """Give the mode to the transactions that begin inside, of one database or (None) of all."""
     before = _chosen.get()
     _chosen.set(((alias, mode), *before))
     try:
@@ -42,7 +44,7 @@ def choose(mode: Mode, alias: str | None) -> Iterator[None]:
 
 
 def chosen(alias: str | None) -> Mode | None:
-    """The mode that the innermost `choose` has given to this database."""
+    """Return the mode that the innermost `choose` has given to this database, if any."""
     for each, mode in _chosen.get():
         if each in (None, alias):
             return mode

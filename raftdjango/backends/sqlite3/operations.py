@@ -1,4 +1,4 @@
-"""What the replicated backend does otherwise in SQL than Django's own."""
+"""Django's `DatabaseOperations` for a replicated connection, and the batches of `bulk_create()`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import operations as sqlite3
 
-from raftdjango.backends.sqlite3.blind.by_key import read_insert, size_of
+from raftdjango.backends.sqlite3.blind.by_key import read_insert
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.exceptions import TransactionTooLarge
+from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -17,23 +18,26 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.compiler import SQLInsertCompiler
 
 OBJECTS_UNDER_LOCK_MAX = 1_000
-"""To make the SQL of fewer takes less time than to queue for the write lock again."""
+"""Compiling the SQL of fewer objects takes less time than queueing for the write lock again."""
 
 
-class Bulk:
-    """The objects of a `bulk_create()`, and the SQL of its INSERTs.
+class BulkCreate:
+    """Compiles all INSERTs of one `bulk_create()` before the first takes the write lock.
 
-    All of it is made before the first INSERT takes the write lock, which others wait for.  A call that is too
-    large for one entry is refused then, too.
+    Other transactions then do not wait for the compiling, and a call that is too large for one
+    entry is refused before it has locked anything.
     """
 
     def __init__(self, objs: Sequence[Any] = ()) -> None:
         self._objs = objs
         self._made: list[tuple[Any, Any, Sequence[int]]] = []
-        """Of the batches to come, the last one first: its first object, its SQL, and the places of its keys."""
+        """For each remaining batch, the last first: its first object, its SQL, and its
+        `key_places`.
+        """
 
     def sql_of(self, compiler: SQLInsertCompiler, make: Callable[[], Any]) -> Any:
-        """The SQL for the compiler's objects, which `make` gives."""
+        """Return the SQL of the compiler's batch. `make` compiles the compiler's
+        present objects."""
         batch = compiler.query.objs
         if len(batch) < 2:
             return make()  # An object that is saved by itself may have changed since.
@@ -54,11 +58,11 @@ class Bulk:
         replication, query = replication_of(compiler.connection), compiler.query
         is_alone = replication.transaction.begins_implicit_block()
         if is_alone and len(objs) > OBJECTS_UNDER_LOCK_MAX:
-            replication.transaction.yield_lock()  # With IMMEDIATE it has the lock already.
+            replication.transaction.yield_lock()  # In the mode IMMEDIATE it has the lock already.
         # Rows that are ignored, or undone by a transaction around the call, do not count.
         counts = is_alone and query.on_conflict is None
         made, size, step, most = [], 0, len(query.objs), replication.client.transaction_bytes_max
-        for start in range(0, len(objs) - 1, step):  # Not a last batch of one.
+        for start in range(0, len(objs) - 1, step):  # `sql_of` compiles a single object itself.
             query.objs = objs[start : start + step]
             sql = make()
             made.append((objs[start], sql, compiler.key_places))
@@ -79,16 +83,16 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
     """Django's operations for SQLite, for a replicated connection."""
 
     compiler_module = "raftdjango.backends.sqlite3.compiler"
-    bulk = Bulk()
+    bulk = BulkCreate()
 
     def for_update_sql(self, *args: Any, **kwargs: Any) -> str:
-        """Nothing: SQLite has no such clause.  The compiler locks the rows instead."""
+        """Return no clause, since SQLite has none. The compiler locks the rows instead."""
         return ""
 
     def bulk_batch_size(self, fields: Any, objs: Any) -> int:
-        """Rows in one INSERT, each with one parameter more than Django reckons with: its key.
+        """Return how many rows fit into one INSERT, given that each has a parameter for its key.
 
-        `bulk_create()` asks with all of its objects, which the compiler of the first INSERT wants to know.
+        This is also the only place where the backend sees all objects of a `bulk_create()`.
         """
         size: int = super().bulk_batch_size(fields, objs)
         self.connection.ensure_connection()
@@ -96,12 +100,12 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
             driver.SQLITE_LIMIT_VARIABLE_NUMBER
         )
         size = min(size, parameters_max // (len(fields) + 1))
-        # `bulk_update()` and `delete()` ask as well: with names, or for one column.
+        # `bulk_update()` and `delete()` call this too, with field names or with one field.
         inserts = len(fields) > 1 and not isinstance(fields[0], str)
-        self.bulk = Bulk(objs if inserts else ())
+        self.bulk = BulkCreate(objs if inserts else ())
         return size
 
     def execute_sql_flush(self, sql_list: Any) -> None:
-        """Empty tables as one entry of statements: not every deleted row has to travel."""
+        """Replicate a flush as its statements, so that the deleted rows need not be sent."""
         with replication_of(self.connection).as_statements():
             super().execute_sql_flush(sql_list)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def refuse_unreplicable(
     statement: UserStatement, django: DjangoState, *, in_transaction: bool
 ) -> None:
-    """Refuse a statement that cannot be replicated, by its kind."""
+    """Refuse a statement that would bypass replication, or that a replay could not repeat."""
     kind = statement.kind
     word = statement.sql.split(maxsplit=1)[0].upper()
     if kind is Kind.REFUSED:

@@ -15,25 +15,26 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from raftdjango.backends.sqlite3 import conflicts
 from raftdjango.backends.sqlite3.capture.triggers import STATEMENT
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor, UserStatement
-from raftdjango.backends.sqlite3.explain import ANY_TABLE, tables_read
-from raftdjango.backends.sqlite3.history import Result
+from raftdjango.backends.sqlite3.history import ResultDigest
 from raftdjango.backends.sqlite3.local_transaction import Interrupted
 from raftdjango.backends.sqlite3.verdicts import SCHEMA_CHANGED
 from raftdjango.exceptions import NotReplicable, ReplicationError, TransactionConflict
 from raftdjango.sql.classify import WRITES, Kind
+from raftdjango.sql.explain import ANY_TABLE, Explainer
 from raftdjango.sql.quoting import quote
-from raftdjango.system_tables.changes import Changes, folded
+from raftdjango.sql.schema import fold_case
+from raftdjango.sql.values import STORAGE_TYPES
+from raftdjango.system_tables.changes import Changes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Capture
-    from raftdjango.backends.sqlite3.history import Answer, History, Step
+    from raftdjango.backends.sqlite3.history import History, HistoryStep, StatementAnswer
     from raftdjango.backends.sqlite3.local_transaction import Snapshot
     from raftdjango.entries import Row, Table
 
 ROWS_AT_ONCE = 10_000
-_STORED = frozenset({int, float, str, bytes})
 
 
 def replay(
@@ -87,7 +88,7 @@ def _without_steps(
 def _repeat(
     capture: Capture,
     perform: Callable[[UserStatement], None],
-    step: Step,
+    step: HistoryStep,
     seen: int,
     *,
     is_newer: bool,
@@ -104,10 +105,10 @@ def _repeat(
             raise
         except Exception as error:
             if not isinstance(error, sqlite3.Error) and not step.answer.error:
-                raise  # A signal handler's, which says nothing of the database.
+                raise  # A signal handler has raised it, so it says nothing about the database.
             now = again.answer(error)
         if step.answer.holds(now):
-            step.answer.count, step.answer.key = now.count, now.key  # Its code may ask later.
+            step.answer.count, step.answer.key = now.count, now.key  # The code may read them later.
             return None
         if step.kind is Kind.READ and not (now.error or step.answer.error):
             return _read_changed(capture, step, again, now, seen)
@@ -117,10 +118,15 @@ def _repeat(
 
 
 def _read_changed(
-    capture: Capture, step: Step, again: UserStatement, now: Answer, seen: int
+    capture: Capture, step: HistoryStep, again: UserStatement, now: StatementAnswer, seen: int
 ) -> TransactionConflict | None:
-    """A query gives other rows now.  If its tables are as they were, that is time or chance, and no conflict."""
-    read = tables_read(capture, again.driver_sql(), step.params or ())
+    """Return the conflict of a query that gives other rows now.
+
+    There is none if its tables are unchanged, since the query then only depends on time or chance.
+    """
+    read = Explainer(capture.connection.rows, capture.guard).tables_read(
+        again.driver_sql(), step.params or ()
+    )
     changes = Changes(capture.connection.cursor())
     by_others = any(changes.last(table) > seen for table in read) or seen < 0
     if not by_others and not _has_written(capture, read):
@@ -134,23 +140,23 @@ def _read_changed(
             columns = [column[0] for column in again.cursor.description or ()]
             key = _changed_key(capture.spec(table).table, columns, step.answer.result, now.result)
         except NotReplicable:
-            pass  # A view, or a table without a key.
+            pass  # This is a view, or a table without a primary key.
     return conflicts.read_changed(table, key)
 
 
 def _has_written(capture: Capture, tables: Iterable[str]) -> bool:
-    """Whether the transaction has changed one of the tables itself: perhaps by what others changed, or by chance."""
+    """Return whether the transaction itself has changed one of these tables."""
     written = {(op, number) for number, op, _ in capture.entries()}
     if any(op == STATEMENT for op, _ in written) or (written and ANY_TABLE in tables):
         return True
-    names = {folded(capture.specs[number].name) for _, number in written if number is not None}
-    return not names.isdisjoint(map(folded, tables))
+    names = {fold_case(capture.specs[number].name) for _, number in written if number is not None}
+    return not names.isdisjoint(map(fold_case, tables))
 
 
 def _changed_key(
-    table: Table, columns: Sequence[str], before: Result | None, now: Result | None
+    table: Table, columns: Sequence[str], before: ResultDigest | None, now: ResultDigest | None
 ) -> Row:
-    """The key of the only row that two results differ in; empty where there is no telling."""
+    """Return the key of the only row in which two results differ, or () if that is not known."""
     names = [table.columns[place] for place in table.key]
     if before is None or now is None or before.rows is None or now.rows is None:
         return ()
@@ -163,24 +169,23 @@ def _changed_key(
     if len(keys) != 1:
         return ()
     (key,) = keys
-    return key if all(type(value) in _STORED for value in key) else ()
+    return key if all(type(value) in STORAGE_TYPES and value is not None for value in key) else ()
 
 
 class ComparingCursor(ReplicatedCursor):
-    """For statements that are run again: of what they give, it keeps the digest alone."""
+    """The cursor of a replay. It keeps a digest of each result, and no rows."""
 
-    _result: Result | None = None
+    _result: ResultDigest | None = None
 
     def run(self, query: str, params: Any, *, many: bool) -> None:
-        """Execute and read to the end."""
+        """Execute a statement, and read its result into the digest."""
         self._result = None
         run = SQLiteCursorWrapper.executemany if many else SQLiteCursorWrapper.execute
         run(self, query, params)
         if self.description is not None:
-            self._result = Result()
+            self._result = ResultDigest()
             while rows := self.fetch_plain(lambda: sqlite3.Cursor.fetchmany(self, ROWS_AT_ONCE)):
                 self._result.add(rows)
 
-    def result(self) -> Result | None:
-        """Of all rows."""
+    def result(self) -> ResultDigest | None:
         return self._result

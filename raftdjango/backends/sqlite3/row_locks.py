@@ -1,11 +1,11 @@
-"""`select_for_update()` locks the rows that a query has read.
+"""`select_for_update()`: locks the rows that a query has read.
 
-The plain form takes the write lock first, so it sees every earlier commit.  `skip_locked` and `nowait` take rows
-only, so queue workers run side by side.  A query that gives no rows of a table, as with aggregates, takes the
-write lock alone.
+The plain form takes the write lock first, so it sees every earlier commit. `skip_locked` and
+`nowait` lock rows only, so that queue workers run side by side. A query that returns no rows of a
+table, such as an aggregate, takes the write lock alone.
 
-The query selects the keys of its rows besides what it was made to select.  They must be of the same execution:
-which rows come may be the plan's choice, and a query for the keys alone has another plan.
+The compiler adds the rows' keys to the selected columns. A second query for the keys would not do:
+it could have another plan, and so find other rows.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from django.db.models.expressions import RawSQL
 from django.db.models.sql import compiler
 from django.db.models.sql.constants import CURSOR, MULTI, SINGLE
 
-from raftdjango.backends.sqlite3.blind.by_key import converter
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.entries import LockedRow, Wanted
+from raftdjango.sql.values import converter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,23 +30,26 @@ if TYPE_CHECKING:
     from raftdjango.entries import Table
 
 JOBS_MAX = 900
-"""So many keys fit among the parameters of a query in every SQLite."""
+"""So many keys fit among the parameters of one query in every version of SQLite."""
 
 
 class SQLCompiler(compiler.SQLCompiler):
-    """SELECT, for update or not."""
+    """Compiles SELECTs, and locks the rows of those with `select_for_update()`."""
 
     connection: Any
     having: Any
     qualify: Any
     _locks_rows = False
     _extra = 0
-    """How many columns follow what is selected."""
+    """How many columns follow those that the queryset has selected."""
     _tables: Sequence[Table] = ()
-    """The tables whose keys follow what is selected; that of the query's model is the first."""
+    """The tables whose keys are among those columns. The table of the query's model is the first.
+    """
 
     def as_sql(self, *args: Any, **kwargs: Any) -> Any:
-        """As Django's.  Outside of transactions `select_for_update()` does nothing, as on Django's own backend."""
+        """Compile the query. Outside of transactions, ignore `select_for_update()` as stock Django
+        does.
+        """
         if not (self.query.select_for_update and self.connection.get_autocommit()):
             return super().as_sql(*args, **kwargs)
         self.query.select_for_update = False
@@ -75,7 +78,8 @@ class SQLCompiler(compiler.SQLCompiler):
             if (spec := replication_of(self.connection).transaction.local.spec(name)) is not None:
                 tables.append(spec.table)
                 for column in (spec.table.columns[place] for place in spec.table.key):
-                    # A plus hides the declared type, so the driver gives the stored value.  It may cost an index.
+                    # A plus hides the declared type, so the driver returns the stored value. It may
+                    # keep SQLite from using an index, so only columns with a converter get one.
                     plus = "+" if converter(spec.types[column]) else ""
                     sql = f"{plus}{self._quoted(alias)}.{self.connection.ops.quote_name(column)}"
                     columns.append((RawSQL(sql, ()), (sql, ()), None))  # noqa: S611 - quoted
@@ -83,7 +87,7 @@ class SQLCompiler(compiler.SQLCompiler):
         return [*extra, *columns]
 
     def _tables_to_lock(self) -> dict[str, str]:
-        """All tables in FROM, or those that `of` names, by alias."""
+        """Return the tables in FROM, or only those that `of` names, by their aliases."""
         query = self.query
         tables = {
             alias: query.alias_map[alias].table_name
@@ -96,12 +100,12 @@ class SQLCompiler(compiler.SQLCompiler):
         return {a: t for a, t in tables.items() if not named or self._quoted(a) in named}
 
     def _quoted(self, alias: str) -> str:
-        """The alias as it stands in the query's columns; Django 6.1 has another name for the method."""
+        """Quote an alias as the query's columns do. Django 6.1 has renamed the method for that."""
         quote = getattr(self, "quote_name", None) or self.quote_name_unless_alias
         return str(quote(alias))
 
     def execute_sql(self, result_type: Any = MULTI, *args: Any, **kwargs: Any) -> Any:
-        """Run the query; with `select_for_update()` in a transaction, lock its rows."""
+        """Run the query, and lock its rows if it has `select_for_update()` inside a transaction."""
         query = self.query
         if (
             not query.select_for_update
@@ -131,7 +135,7 @@ class SQLCompiler(compiler.SQLCompiler):
         while True:
             transaction.follow_schema()
             cursor = super().execute_sql(CURSOR)
-            if cursor is None:  # It is empty whatever the tables hold.
+            if cursor is None:  # Django knows that the result is empty.
                 return []
             with closing(cursor):
                 rows: list[Any] = (
@@ -154,7 +158,8 @@ class SQLCompiler(compiler.SQLCompiler):
                     ~self._any_of([row for row in table_rows if not others.isdisjoint(row)])
                 )
         if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX:
-            # A queue worker may pass over any row, so a job that has come since is no conflict in its replay.
+            # A queue worker may skip any row, so a job that has arrived since must be no conflict.
+            # Its replay therefore asks only for the rows that it has locked.
             executed = self.as_sql()[0]
             self._narrow(self._any_of(table_rows))
             self.query.clear_limits()
@@ -166,7 +171,7 @@ class SQLCompiler(compiler.SQLCompiler):
         return rows
 
     def _table_rows_of(self, row: Sequence[Any]) -> list[LockedRow]:
-        """The rows of tables that a row of the result is made of."""
+        """Return the rows of tables from which one row of the result was joined."""
         keys = iter(row[len(row) - sum(len(table.key) for table in self._tables) :])
         return [
             LockedRow(table.name, (), tuple(next(keys) for _ in table.key))
@@ -185,5 +190,5 @@ class SQLCompiler(compiler.SQLCompiler):
         )
 
     def _narrow(self, condition: Q) -> None:
-        self.query = self.query.clone()  # The original is the queryset's own.
+        self.query = self.query.clone()  # The original belongs to the queryset.
         self.query.add_q(condition)

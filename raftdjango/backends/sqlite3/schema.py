@@ -1,6 +1,6 @@
-"""The schema editor: DDL and its own copying travel as statements, in order with captured rows.
+"""The schema editor of migrations. Its DDL, and the rows that it copies, are replicated as SQL.
 
-One entry per transaction, as `migrate` makes them.
+These statements and the captured rows of `RunPython` form one entry for each transaction.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ if TYPE_CHECKING:
 
 
 class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
-    """Django's, replicated."""
+    """Django's schema editor for SQLite, on a replicated connection."""
 
     def _remake_table(self, *args: Any, **kwargs: Any) -> None:
-        """As Django's; the rows it copies are no news to any node, so the copying travels."""
+        """Rebuild a table. Every node has its rows already, so only the SQL that copies them is
+        sent.
+        """
         with self._copying():
             super()._remake_table(*args, **kwargs)  # type: ignore[misc]
 
     def _alter_many_to_many(self, *args: Any, **kwargs: Any) -> None:
-        """As Django's, likewise."""
+        """Alter a many-to-many table, and replicate the copying of its rows as SQL."""
         with self._copying():
             super()._alter_many_to_many(*args, **kwargs)  # type: ignore[misc]
 
@@ -41,9 +43,10 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
         exc_value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """As Django's, which after a failure of its own leaves the block open and foreign keys off.
+        """Commit the migration, and clean up if that fails.
 
-        Its commit can fail here where a local one would not, and an open block holds the write lock.
+        Django would leave its `atomic()` block open and foreign keys off. A replicated commit can
+        fail where a local one would not, and an open transaction holds the write lock.
         """
         try:
             super().__exit__(exc_type, exc_value, traceback)

@@ -43,10 +43,9 @@ from raftdjango.backends.sqlite3 import (
     refusals,
 )
 from raftdjango.backends.sqlite3.capture.journal import changed_rows, operations
-from raftdjango.backends.sqlite3.explain import ANY_TABLE
-from raftdjango.backends.sqlite3.history import Answer, History
-from raftdjango.backends.sqlite3.keys import Keys, ToldKeys
-from raftdjango.backends.sqlite3.local_transaction import Interrupted, State
+from raftdjango.backends.sqlite3.history import History, StatementAnswer
+from raftdjango.backends.sqlite3.keys import Keys, ReturnedKeys
+from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
 from raftdjango.backends.sqlite3.modes import Mode
 from raftdjango.backends.sqlite3.replay import replay
 from raftdjango.backends.sqlite3.verdicts import CAME_FIRST, raise_verdict
@@ -57,6 +56,7 @@ from raftdjango.entries import Reads, Wanted, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionConflict
 from raftdjango.row_names import row_name
 from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind, begun_mode, savepoint_name
+from raftdjango.sql.explain import ANY_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.freshness import Freshness
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
-    from raftdjango.backends.sqlite3.write_lock import Hold, WriteLock
+    from raftdjango.backends.sqlite3.write_lock import LockHold, WriteLock
     from raftdjango.client import Outcome
     from raftdjango.entries import ChangeWhere, LockedRow
 
@@ -220,7 +220,9 @@ class Transaction:
                     writes or needs_lock or (reads and progress.locks_to_read)
                 ):
                     self._wait_for_lock(optional=not (writes or needs_lock))
-                if not progress.is_intact or (writes and self.local.state is not State.WRITING):
+                if not progress.is_intact or (
+                    writes and self.local.state is not LocalState.WRITING
+                ):
                     self._replay(writes=writes)
             except Interrupted:
                 self._yield_in_statement()
@@ -238,7 +240,7 @@ class Transaction:
             if not optional:
                 self._abort(error)
 
-    def yield_lock(self, hold: Hold | None = None, *, idle_s: float | None = None) -> None:
+    def yield_lock(self, hold: LockHold | None = None, *, idle_s: float | None = None) -> None:
         """Give the write lock up at once, or only after `idle_s` without a statement.
 
         Any thread may call this. If the connection's own thread is busy, that one yields.
@@ -260,7 +262,7 @@ class Transaction:
     def _yield(self) -> None:
         """Pass the write lock on. A transaction that has only read keeps its snapshot."""
         try:
-            if self.local.state is State.WRITING:
+            if self.local.state is LocalState.WRITING:
                 self._close_local()
             self._reserve_keys()
         finally:
@@ -281,7 +283,7 @@ class Transaction:
 
     @_without_watchdog
     def lock_rows(
-        self, rows: Iterable[LockedRow], wanted: Wanted, answer: Answer
+        self, rows: Iterable[LockedRow], wanted: Wanted, answer: StatementAnswer
     ) -> list[LockedRow] | None:
         """Lock the rows that a query has given as this answer.
 
@@ -297,7 +299,7 @@ class Transaction:
         return taken
 
     def _lock_rows(self, rows: list[LockedRow], wanted: Wanted) -> list[LockedRow] | None:
-        lock, is_writing = self.lock, self.local.state is State.WRITING
+        lock, is_writing = self.lock, self.local.state is LocalState.WRITING
         # A holder must not wait for rows: their holder needs the write lock to finish.
         at_first = Wanted.NOWAIT if lock.hold is not None and wanted is Wanted.WAIT else wanted
         index, taken = lock.take_rows(rows, at_first, at_once=is_writing)
@@ -341,12 +343,12 @@ class Transaction:
             return
         if kind is not Kind.READ and kind is not Kind.WRITE:
             refusals.refuse_unreplicable(statement, self.django, in_transaction=self.is_open)
-            may_wait = local.state is not State.WRITING  # A writer keeps the applier waiting.
+            may_wait = local.state is not LocalState.WRITING  # A writer keeps the applier waiting.
             refusals.refuse_early_trigger(statement, self.proposer, may_wait=may_wait)
         try:
             self._dispatch(statement)
         except sqlite3.Error as error:
-            if local.state is not State.IDLE and not local.connection.in_transaction:
+            if local.state is not LocalState.IDLE and not local.connection.in_transaction:
                 self._end_with(conflicts.rolled_back(error))
             raise
 
@@ -395,7 +397,7 @@ class Transaction:
             and self._note_savepoint(kind, savepoint_name(statement.sql))
         ):
             # The replay will execute it, so it needs no lock now.
-            progress.history.add(statement.step(Answer(None)))
+            progress.history.add(statement.step(StatementAnswer(None)))
             return True
         if kind not in SAVEPOINTS or not progress.is_intact:
             reads = self.for_update in (None, Wanted.WAIT)
@@ -426,7 +428,8 @@ class Transaction:
         return True
 
     def _count_large_delete(self, statement: UserStatement) -> bool:
-        """Answer a large `QuerySet.delete()` by counting its rows. Return False for any other."""
+        """StatementAnswer a large `QuerySet.delete()` by counting its rows. Return False for
+        any other."""
         progress = self.progress
         if not (self.begins_implicit_block() and statement.sql.startswith("DELETE")):
             return False
@@ -464,14 +467,14 @@ class Transaction:
             self.lock.hold.has_progressed = True
 
     @_without_watchdog
-    def keeping_keys(self, insert: Callable[[], R], told: Callable[[R], ToldKeys]) -> R:
+    def keeping_keys(self, insert: Callable[[], R], returned: Callable[[R], ReturnedKeys]) -> R:
         """Call `insert`, and have a replay give the keys that it returned as parameters.
 
         SQLite would not choose the same keys again once another transaction has used larger ones.
         """
         result = insert()
         if self.lock.hold is not None:
-            keys, progress = told(result), self.progress
+            keys, progress = returned(result), self.progress
             progress.history.rewrite(keys.sql, functools.partial(progress.keys.pin, keys))
         return result
 
@@ -545,7 +548,8 @@ class Transaction:
         )
 
     def _propose(self, write_set: WriteSet) -> TransactionConflict | None:
-        """Propose the write-set. That ends the transaction's locks, unless it raises `LockedOut`."""
+        """Propose the write-set. That ends the transaction's locks, unless it
+        raises `LockedOut`."""
         outcome = self.proposer.propose(write_set, self.lock.token, may_send_back=True)
         self.lock.forget()
         return self._conflict_of(outcome, write_set)
@@ -592,9 +596,9 @@ class Transaction:
     def _close_local(self) -> None:
         """Roll the local transaction back. A replay can bring it to the same point again."""
         progress, state = self.progress, self.local.state
-        if progress.is_intact and state is State.WRITING:
+        if progress.is_intact and state is LocalState.WRITING:
             progress.keys.note_used()
-        elif progress.is_intact and state is State.READING and progress.history.count:
+        elif progress.is_intact and state is LocalState.READING and progress.history.count:
             progress.history.snapshot = self.local.snapshot()
         progress.is_intact = False
         self.local.close()
@@ -645,17 +649,18 @@ class Transaction:
 
     def _renew(self, wait: Callable[[], object]) -> None:
         """Have the transaction go on at the newer snapshot that `wait` waits for."""
-        if self.local.state is State.WRITING:
+        if self.local.state is LocalState.WRITING:
             self._close_local()  # SQLite's write lock would keep the applier waiting.
         wait()
         self._close_local()
 
     @_without_watchdog
     def follow_schema(self) -> None:
-        """Have `local.spec()` describe the tables as the transaction's next query will find them."""
+        """Have `local.spec()` describe the tables as the transaction's next query will
+        find them."""
         self._ensure_begun()
         self._prepare(needs_lock=self.for_update is Wanted.WAIT)
-        while self.local.state is State.READING and not self.local.capture.is_current:
+        while self.local.state is LocalState.READING and not self.local.capture.is_current:
             self._close_local()
             self._prepare()
 
@@ -677,11 +682,12 @@ class Transaction:
             raise copy.copy(self.aborted) from self.aborted.__cause__
 
     def forget(self, *, in_child: bool = False) -> None:
-        """Drop the transaction of a connection that is being closed, or that a child has inherited."""
+        """Drop the transaction of a connection that is being closed, or that a child
+        has inherited."""
         if in_child:
             self._mutex = threading.RLock()
             self.lock.forget()
         with self._mutex:
             self._is_forgotten, self.is_open, self.aborted = True, False, None
-            self.local.state = State.IDLE
+            self.local.state = LocalState.IDLE
             self.lock.forget()

@@ -35,7 +35,10 @@ _CONSTRAINTS = {
 
 
 def raise_verdict(outcome: Outcome, *, nothing_between: bool = False) -> None:
-    """Raise what a verdict other than `applied` means to the caller."""
+    """Raise the exception that stands for the outcome's verdict, unless the entry was applied.
+
+    `nothing_between` says that the entry could only be applied on its own snapshot.
+    """
     verdict = outcome.verdict
     kind = verdict.kind
     seen_at = outcome.winner_index or outcome.log_index
@@ -51,7 +54,7 @@ def raise_verdict(outcome: Outcome, *, nothing_between: bool = False) -> None:
         raise IntegrityError(verdict.message) from _drivers_error(verdict.message)
     if kind is VerdictKind.CONSTRAINT_CONFLICT:
         if nothing_between:
-            # A deferred constraint, broken by this transaction alone: no other came in between.
+            # No other write came in between, so this transaction alone broke a deferred constraint.
             raise IntegrityError(verdict.message) from _drivers_error(verdict.message)
         raise ConstraintConflict(
             verdict.message, table=verdict.table, key=verdict.key, log_index=seen_at
@@ -64,7 +67,10 @@ def raise_verdict(outcome: Outcome, *, nothing_between: bool = False) -> None:
 
 
 def _drivers_error(message: str) -> sqlite3.IntegrityError:
-    """The `__cause__` that Django promises.  Its text does not tell a primary key from other unique values."""
+    """Build the driver's exception, which Django promises as the `__cause__` of its own.
+
+    The message does not tell a primary key from other unique columns, so both get the code UNIQUE.
+    """
     error = sqlite3.IntegrityError(message)
     kind = _CONSTRAINTS.get(message.partition(" constraint failed")[0], "")
     error.sqlite_errorname = f"SQLITE_CONSTRAINT{kind}"

@@ -1,7 +1,9 @@
-"""A thread that watches the holder of the write lock, and has it yield when others have waited long enough.
+"""A thread that watches the holder of the write lock, and has it yield when others have waited
+long.
 
-Its questions also show the raftnode that this process is alive: a process that is stopped loses the lock.
-Each database has a thread of its own, since a question may take long.
+The thread keeps asking the raftnode whether others wait. That also shows that this process is
+alive, so a stopped process loses the lock. Each database has its own thread, since an answer may
+take long.
 """
 
 from __future__ import annotations
@@ -18,15 +20,15 @@ from django.db import OperationalError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.backends.sqlite3.write_lock import Hold
+    from raftdjango.backends.sqlite3.write_lock import LockHold
     from raftdjango.client import NodeClient
 
 logger = logging.getLogger("raftdjango.client")
 
 LOOK_S = 0.025
-"""The time between two looks.  Most transactions end before the thread has asked about them."""
+"""The thread checks its holders at this interval. Most transactions end before the first check."""
 IDLE_LOOKS = 200
-"""The thread ends after so many looks without a holder."""
+"""The thread ends after so many checks without a holder."""
 
 
 class Holder(NamedTuple):
@@ -34,16 +36,19 @@ class Holder(NamedTuple):
 
     alias: str
     new_client: Callable[[], NodeClient]
-    ask_to_yield: Callable[[Hold, float | None], None]
+    ask_to_yield: Callable[[LockHold, float | None], None]
     """Has the transaction yield if it has been idle for so many seconds, or with None at once."""
 
 
-_watched: dict[Hold, Holder] = {}
+_watched: dict[LockHold, Holder] = {}
 _threads: dict[str, threading.Thread] = {}
-"""By database.  Neither dictionary has a lock, for which a signal handler or a forked child could wait for ever."""
+"""The thread of each database.
+
+Neither dictionary has a lock, since a signal handler or a forked child could wait for it for ever.
+"""
 
 
-def watch(hold: Hold, holder: Holder) -> None:
+def watch(hold: LockHold, holder: Holder) -> None:
     """Watch a transaction that has just got the write lock."""
     alias = holder.alias
     _watched[hold] = holder
@@ -51,8 +56,8 @@ def watch(hold: Hold, holder: Holder) -> None:
         _start(alias)
 
 
-def unwatch(hold: Hold) -> None:
-    """The transaction has the lock no more."""
+def unwatch(hold: LockHold) -> None:
+    """Stop watching a transaction that no longer has the lock."""
     _watched.pop(hold, None)
 
 
@@ -62,7 +67,7 @@ def _start(alias: str) -> None:
     thread.start()
 
 
-def _holds(alias: str) -> list[tuple[Hold, Holder]]:
+def _holds(alias: str) -> list[tuple[LockHold, Holder]]:
     return [(hold, holder) for hold, holder in _watched.copy().items() if holder.alias == alias]
 
 
@@ -77,14 +82,15 @@ def _run(alias: str) -> None:
                 _look(hold, holder)
             except Exception as error:
                 unwatch(hold)
-                if not isinstance(error, ReferenceError):  # Else its thread has ended meanwhile.
+                # That only means that its thread has ended.
+                if not isinstance(error, ReferenceError):
                     logger.exception("A transaction could not be made to yield the write lock.")
     _threads.pop(alias, None)
-    if _holds(alias):  # It came while this thread was still listed.
+    if _holds(alias):  # A holder has come while this thread was still listed.
         _start(alias)
 
 
-def _look(hold: Hold, holder: Holder) -> None:
+def _look(hold: LockHold, holder: Holder) -> None:
     held_s = time.monotonic() - hold.since
     if held_s < LOOK_S:
         return

@@ -1,4 +1,4 @@
-"""A connection asks its raftnode for the cluster's write lock and for row locks, and gives them back."""
+"""Asks the raftnode for the cluster's write lock and for row locks, and gives them back."""
 
 from __future__ import annotations
 
@@ -27,20 +27,22 @@ if TYPE_CHECKING:
 WAIT_S = LIMIT_S + 5
 """How long a transaction waits in the queue, unless `OPTIONS["timeout"]` is longer."""
 GRACE_S = 1.0
-"""Nodes take the lock away so much later than the worker should have yielded by itself."""
-PATIENCE_S_MIN = 0.75
+"""The nodes take the lock away this much later than the worker should have yielded it."""
+QUEUE_TIMEOUT_S_MIN = 0.75
 """Three of the leader's answers fit into this time, however short the election timeout is."""
 
 _without_node: set[str] = set()
-"""The databases whose raftnode did not answer last time.  Transactions that only read do not wait for it again."""
+"""The databases whose raftnode did not answer last time. Readers do not wait for it again."""
 
 
 @dataclass(slots=True, eq=False)
-class Hold:
+class LockHold:
     """One stretch of time for which a transaction has the write lock."""
 
     token: bytes
+    """The id by which the leader knows the transaction."""
     since: float
+    """When the lock was granted, by the monotonic clock. `Mode` explains the two limits below."""
     idle_s: float
     limit_s: float
     locked_tables: frozenset[str]
@@ -52,13 +54,14 @@ class Hold:
     has_progressed: bool = False
     """Whether the transaction has finished a new statement since it got the lock."""
     watched_s: float = 0.0
-    """How long after `since` the watchdog has last looked."""
+    """How long after `since` the watchdog made its last check."""
 
 
 class WriteLock:
-    """The locks of one connection's transaction."""
+    """Takes and releases the write lock and the row locks for the transactions of
+    one connection."""
 
-    ask_to_yield: Callable[[Hold, float | None], None]
+    ask_to_yield: Callable[[LockHold, float | None], None]
     """The watchdog calls this from its own thread. The transaction sets it."""
 
     def __init__(
@@ -75,35 +78,35 @@ class WriteLock:
         self._new_client = new_client
         self._later_holders = later_holders
         self.timeout_s = timeout_s
-        """`OPTIONS["timeout"]`."""
+        """The database's `OPTIONS["timeout"]`."""
         self.token = b""
-        """Names the transaction to the leader, and is the id of its proposal; empty while it has asked for nothing."""
-        self.hold: Hold | None = None
+        """The transaction's id at the leader, and the id of its proposal. It is empty at first."""
+        self.hold: LockHold | None = None
         self._rows: set[LockedRow] = set()
 
     def take(self, mode: Mode, *, optional: bool = False) -> bool:
-        """Wait for the write lock, until this machine shows every earlier write.
+        """Wait for the write lock, and until this machine shows every earlier write.
 
-        Raises `ClusterUnavailable`.  But if the lock is `optional`, this returns False within an election timeout
-        where no leader or raftnode answers.
+        Raise `ClusterUnavailable` if the lock does not come. If it is `optional` and no leader or
+        raftnode answers, return False within an election timeout instead.
         """
         settings, alias = get_settings(), self._alias
         idle_s = mode.idle_s
         if idle_s is None:
             idle_s = self.timeout_s if mode.name == IMMEDIATE else settings.lock_yield_ms / 1000
-        patience_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
+        timeout_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
         self._drop_hold()
         self.token = self.token or proposal_ids.next()
         take = LockRequest(
             proposal_id=self.token,
             longest_ms=_milliseconds(mode.limit_s + 2 * GRACE_S),
             silence_ms=_milliseconds(min(idle_s, LIMIT_S) + GRACE_S),
-            patience_ms=_milliseconds(max(patience_s, PATIENCE_S_MIN)),
+            patience_ms=_milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN)),
             optional=optional,
             holder=f"process {os.getpid()} ({os.path.basename(sys.argv[0]) or 'python'})",  # noqa: PTH119
         )
         try:
-            state = self._wait(take, 0 if optional and alias in _without_node else patience_s)
+            state = self._wait(take, 0 if optional and alias in _without_node else timeout_s)
         except ClusterUnavailable:
             _without_node.add(alias)
             if optional:
@@ -111,7 +114,7 @@ class WriteLock:
             raise
         _without_node.discard(alias)
         if state.begun:
-            self.hold = Hold(
+            self.hold = LockHold(
                 self.token, time.monotonic(), idle_s, mode.limit_s, frozenset(state.locked_tables)
             )
             watchdog.watch(self.hold, watchdog.Holder(alias, self._new_client, self.ask_to_yield))
@@ -123,7 +126,11 @@ class WriteLock:
         raise ClusterUnavailable(f"Nothing was written: {why}.")
 
     def _wait(self, take: LockRequest, timeout_s: float) -> LockState:
-        """Stand in the queue.  A thread waits for its databases in the order of `DATABASES`, so no two deadlock."""
+        """Wait in the leader's queue.
+
+        A thread that has to wait first yields the locks of databases further down in `DATABASES`.
+        All threads thus wait in the same order, and no two deadlock.
+        """
         later = self._later_holders()
         take.wanted = (Wanted.NOWAIT if later else Wanted.WAIT).value
         deadline = time.monotonic() + max(WAIT_S, self.timeout_s)
@@ -131,7 +138,8 @@ class WriteLock:
             state = self._client().lock(take, timeout_s=timeout_s)
             if later and not state.begun:
                 while later:
-                    later.pop()()
+                    yield_later = later.pop()
+                    yield_later()
                 take.wanted = Wanted.WAIT.value
             elif not state.waiting or time.monotonic() >= deadline:
                 return state
@@ -149,10 +157,12 @@ class WriteLock:
     def take_rows(
         self, rows: Iterable[LockedRow], wanted: Wanted, *, at_once: bool
     ) -> tuple[int, list[LockedRow]]:
-        """Lock rows; return the entry that may have written them last, and those that others have.
+        """Lock rows. Return the log index of their last possible write, and the rows that others
+        have.
 
-        Unless `at_once`, this waits until this machine shows that entry.  After a deadlock, or without a leader,
-        the transaction goes on as if it had the rows: its replay would notice a change.
+        Unless `at_once` is set, wait until this machine has applied that index. After a deadlock,
+        or without a leader, the transaction goes on as if it had the rows, since its replay would
+        notice a change.
         """
         new = [row for row in dict.fromkeys(rows) if row not in self._rows]
         if not new:
@@ -171,20 +181,20 @@ class WriteLock:
         return state.index, taken
 
     def give_back(self) -> None:
-        """Give the write lock back; the transaction keeps its rows."""
+        """Give the write lock back, and keep the row locks."""
         self._drop_hold()
         if self.token:
             self._client().unlock(self.token, keep_rows=True)
 
     def end(self) -> None:
-        """Give all locks back."""
+        """Give the write lock and the row locks back."""
         self._drop_hold()
         if self.token:
             self._client().unlock(self.token)
         self.forget()
 
     def forget(self) -> None:
-        """The locks have ended by themselves: with the proposal, or with the connection."""
+        """Forget locks that have already ended, with the proposal or with the connection."""
         self._drop_hold()
         self.token = b""
         self._rows.clear()

@@ -1,4 +1,4 @@
-"""Executes a write so that what it does can travel: as captured rows, or as the statement itself."""
+"""Executes a write locally so that it can be replicated, as its changed rows or as its SQL."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.capture import journal, project_triggers
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
-from raftdjango.backends.sqlite3.cursor import UserStatement, storage_parameters
+from raftdjango.backends.sqlite3.cursor import UserStatement
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind
 from raftdjango.sql.pinning import unpinnable
+from raftdjango.sql.values import adapt_row
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,11 +30,11 @@ def execute_write(local: LocalTransaction, statement: UserStatement) -> None:
         local.run(statement.run)
     except WritesVirtualTable:
         _as_statement(local, statement)
-        local.capture.forget_statements()  # The same text may come again.
+        local.capture.forget_statements()  # The guard has to see this SQL again next time.
 
 
 def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
-    """Execute what travels as a statement, with the time and the random numbers that its entry will carry."""
+    """Execute a write that is replicated as SQL, with the time and random numbers of its entry."""
     capture, sql = local.capture, given.sql
     if project_triggers.makes(sql) == "TRIGGER":
         sql = capture.replicable_trigger(sql)
@@ -62,14 +63,13 @@ def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
         capture.schema_changed()
         # An executemany() that fails keeps what it has done, unless SQLite has rolled everything back.
         for params in done if local.connection.in_transaction else ():
-            journal.note_statement(capture, driver_sql, storage_parameters(params), pins)
+            journal.note_statement(capture, driver_sql, adapt_row(params or ()), pins)
 
 
 def _run_whole(local: LocalTransaction, statement: UserStatement) -> None:
-    """Run it, and undo it if it made a table whose rows could never be replicated.
+    """Run a statement, and undo it if it has created a table whose rows could not be replicated.
 
-    Not so inside `as_statements()`: on its way to another primary key the schema editor copies
-    through a table that has none.
+    The schema editor is exempt: to change a primary key, it copies through a table that has none.
     """
     if statement.kind is not Kind.SCHEMA or statement.as_statement:
         local.run(statement.run)
@@ -89,5 +89,5 @@ def _run_whole(local: LocalTransaction, statement: UserStatement) -> None:
 
 def _own_savepoint(local: LocalTransaction, verb: str) -> None:
     with local.guard.unlocked():
-        if local.connection.in_transaction:  # Else all is undone already.
+        if local.connection.in_transaction:  # Otherwise SQLite has undone everything.
             local.connection.execute(f"{verb} {OWN_SAVEPOINT}")

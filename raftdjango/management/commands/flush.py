@@ -1,7 +1,7 @@
-"""Django's `flush`; after a test, on Django's own backend.
+"""Django's `flush`, which skips replication when a `TransactionTestCase` empties its database.
 
-There most of the time would go into content types and permissions that Django makes anew after each
-test, and nothing of the project is tested then.
+Django creates content types and permissions again after each such test. Replicating them would take
+most of the time, and would test nothing of the project.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ from django.db import connections
 
 
 class Command(flush.Command):
-    """As Django's."""
+    """Django's `flush` command."""
 
     def handle(self, **options: Any) -> None:
         """Empty all tables."""
         creation: Any = connections[options["database"]].creation
-        # Only `TransactionTestCase` leaves the sequences as they are: what a test itself flushes is replicated.
+        # Only `TransactionTestCase` keeps the sequences. A flush that a test calls itself is
+        # replicated.
         after_test = not options.get("reset_sequences", True) and hasattr(creation, "unreplicated")
         with creation.unreplicated() if after_test else nullcontext():
             super().handle(**options)

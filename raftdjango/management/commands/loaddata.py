@@ -11,7 +11,7 @@ from raftdjango.transaction import transaction_mode
 
 
 class Command(loaddata.Command):
-    """As Django's."""
+    """Django's `loaddata` command, in the mode IMMEDIATE and without a time limit."""
 
     def handle(self, *fixture_labels: str, **options: Any) -> None:
         """Load the fixtures in one transaction."""

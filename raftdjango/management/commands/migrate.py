@@ -1,7 +1,7 @@
-"""Django's `migrate`; on a replicated database under the group's migration lock.
+"""Django's `migrate`, which holds the migration lock on a replicated database.
 
-It may be started on every node at once, as deployments do: one works, the others wait, and then find
-nothing left to do.
+A deployment may start it on every machine at once. One command works, and the others wait and then
+find nothing left to do.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 ATTEMPTS = 3
-"""Runs of one migration that loses the write lock, as it does with the leader."""
+"""How often a migration is tried if it loses the write lock, as it does when the leader changes."""
 LOST = (
     "The migrations reported as OK above are done. The last one was undone, unless it is marked atomic = "
     "False. Run migrate again."
@@ -40,20 +40,21 @@ AGAIN = "\n  Another transaction came first; nothing was written, trying again. 
 
 
 class Command(migrate.Command):
-    """As Django's."""
+    """Django's `migrate` command, under the migration lock."""
 
     lock: MigrationLease | None = None
     _commits: int
-    """Of this connection, before the migration that is under way."""
+    """How many commits this connection had made before the running migration began."""
 
     def handle(self, *args: Any, **options: Any) -> Any:
-        """Migrate, as the only one in the group."""
+        """Take the migration lock and migrate. A command that only shows its plan needs no lock."""
         alias = options["database"]
         replication = getattr(connections[alias], "replication", None)
         file = Path(connections[alias].settings_dict["NAME"])
         if replication is not None and (missing := missing_folder(alias, file.absolute())):
             raise CommandError(missing)
-        # Without a raftnode that is what stands in the way of one.
+        # A file that was not adopted keeps the raftnode from starting, so say that instead of
+        # timing out.
         if replication is not None and (told := _not_adopted(file)):
             raise CommandError(told)
         only_looks = options.get("plan") or options.get("check_unapplied")
@@ -77,7 +78,8 @@ class Command(migrate.Command):
             raise CommandError(str(error)) from error
 
     def _migrate(self, replication: Replication, *args: Any, **options: Any) -> Any:
-        """Django's command, again where a migration was lost before anything of it was written."""
+        """Run Django's command, and again after a conflict in a migration that has
+        written nothing."""
         for attempt in range(1, ATTEMPTS + 1):
             self._commits = -1
             try:
@@ -93,7 +95,7 @@ class Command(migrate.Command):
         self.stderr.write(f"{holder} is migrating this database; waiting for it to finish.")
 
     def migration_progress_callback(self, action: str, *args: Any, **kwargs: Any) -> None:
-        """Django's reports; each migration renews the migration lock."""
+        """Report progress as Django does, and renew the migration lock before each migration."""
         if self.lock is not None and action in {"apply_start", "unapply_start"}:
             self.lock.renew()
             self._commits = self.lock.replication.proposer.commits
@@ -104,4 +106,4 @@ def _not_adopted(file: Path) -> str:
     try:
         return not_adopted(file)
     except sqlite3.Error:
-        return ""  # As Django will say.
+        return ""  # Django will report the unreadable file.

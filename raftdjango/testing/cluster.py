@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -31,6 +32,7 @@ from raftdjango.entries import (
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.system_tables.schema import stored_outcome
 from raftdjango.testing import injection
+from raftdjango.testing.applier import verify_digest
 from raftdjango.testing.leader import InProcessLeader
 from raftdjango.testing.testcase import FreshnessUnderTest, TransactionUnderTest, in_test_case
 
@@ -55,7 +57,11 @@ class InProcessCluster:
         self.winners = Winners()
         self.leader = InProcessLeader(self._apply)
         self.connection = open_database(path)
-        self.applier = Applier(self.connection, patience_s=30.0)
+        self.applier = Applier(
+            self.connection,
+            patience_s=30.0,
+            after_write_set=partial(verify_digest, self.connection),
+        )
         self.applier.prepare()
         if self.applier.state.level < LEVEL:
             commands.raise_level(self.connection.cursor(), RaiseLevel(LEVEL))

@@ -18,8 +18,8 @@ from sqlite3 import IntegrityError
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.applier import Applier, LogEntry
-from raftdjango.backends.sqlite3 import autocommit, transaction
+from raftdjango.applier import LogEntry
+from raftdjango.backends.sqlite3 import transaction
 from raftdjango.backends.sqlite3.freshness import Freshness
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.verdicts import raise_verdict
@@ -29,8 +29,8 @@ from raftdjango.client.own_writes import note_commit
 from raftdjango.entries import Statement, WriteSet, decode_command, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.sql.classify import WRITES, Kind, savepoint_name
-from raftdjango.sql.digests import expected_digest
 from raftdjango.testing import injection
+from raftdjango.testing.applier import NestedApplier, expected_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -59,7 +59,7 @@ class TransactionUnderTest(transaction.Transaction):
     """The `atomic(savepoint=False)` block for which this class has opened a savepoint."""
     _has_kept_rows = False
     """Whether the open block has written rows that are not in the journal."""
-    _applier: Applier | None = None
+    _applier: NestedApplier | None = None
 
     @property
     def _in_test_case(self) -> bool:
@@ -175,9 +175,7 @@ class TransactionUnderTest(transaction.Transaction):
         elif statement.is_of_rows and self._keeps_rows:
             self._keep(statement)
             self._commit_kept_rows()
-        elif self._keeps_rows or not autocommit.send(
-            self.local.capture, self.proposer, statement, self._schema_version
-        ):
+        elif self._keeps_rows or not self.blind.send(statement, self._schema_version):
             self._commit_single(statement)
 
     def _schema_version(self) -> int:
@@ -312,7 +310,7 @@ class TransactionUnderTest(transaction.Transaction):
         capture = self.local.capture
         try:
             capture.let_rest()
-            with capture.guard.unlocked(), capture.connection.plain():
+            with capture.guard.unlocked(), self.local.connection.plain():
                 return injection.apply_or_fail(
                     self.django.alias,
                     command,
@@ -328,16 +326,16 @@ class TransactionUnderTest(transaction.Transaction):
     def _apply(self, command: bytes, time_ms: int) -> Outcome:
         connection = self.local.connection
         if self._applier is None:
-            self._applier = Applier(connection, nested=True, pinning=self.local.capture.pinning)
+            self._applier = NestedApplier(connection, self.local.capture.pinning)
         index = self.local.snapshot().index + 1
         entry = LogEntry(index, 1, time_ms, command)
-        verdict = self._applier.apply_nested(entry)
+        verdict = self._applier.apply(entry)
         if verdict.message == FOREIGN_KEY_FAILED:
             # As in any `TestCase`, deferred foreign keys are checked when the test ends.
             entry = replace(entry, command=_without_foreign_keys(command))
             connection.execute("DELETE FROM main.raftdjango_outcome WHERE log_index = ?", (index,))
             connection.execute("UPDATE main.raftdjango_state SET applied_index = ?", (index - 1,))
-            verdict = self._applier.apply_nested(entry)
+            verdict = self._applier.apply(entry)
         return Outcome(verdict, index, winner_index=index)
 
 

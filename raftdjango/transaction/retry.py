@@ -34,7 +34,7 @@ ATTEMPTS = 10
 EXCLUSIVE_AFTER = 5
 """After so many conflicts the transaction runs in the mode IMMEDIATE."""
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.01, 1.0
-"""Longest random pause after the first conflict; it doubles after each."""
+"""The longest random pause doubles after each conflict, between these bounds."""
 WINNER_WAIT_S_MAX = 5.0
 """How long a retry waits for this machine to show the write that caused the conflict."""
 

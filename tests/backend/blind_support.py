@@ -57,7 +57,7 @@ def _noting(monkeypatch: pytest.MonkeyPatch, note: Callable[[WriteSet], Any]) ->
 def never_blind() -> Iterator[None]:
     """Have every write executed locally and captured."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(autocommit, "target_table", lambda *_: None)
+        patch.setattr(autocommit.BlindWriter, "_target_table", lambda *_: None)
         yield
 
 

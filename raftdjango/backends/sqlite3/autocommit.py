@@ -1,5 +1,4 @@
-"""Sends writes outside of transactions to the log without executing them, and without the write
-lock.
+"""Sends writes outside of transactions to the log, unexecuted and without the write lock.
 
 These blind writes are INSERTs of whole rows, changes of rows by key, and changes by a plain
 condition (`blind/`). The appliers execute them at their place in the log, between two holders of
@@ -25,7 +24,6 @@ from raftdjango.backends.sqlite3.verdicts import raise_verdict
 from raftdjango.client import LockedOut
 from raftdjango.entries import WHERE_LEVEL, BlindInsert, ChangeWhere, VerdictKind, WriteSet
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.explain import Explainer
 from raftdjango.sql.quoting import quote, unquote
 from raftdjango.sql.tokenizer import QUOTED_NAME_PATTERN
 from raftdjango.sql.values import fetched_value, size_of
@@ -35,8 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.backends.sqlite3.blind.by_key import BlindOperation, BlindTable
-    from raftdjango.backends.sqlite3.capture.triggers import Capture
     from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.entries import Verdict
 
@@ -49,165 +47,168 @@ _TARGET = re.compile(rf"(INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})
 """How Django begins a write. Statements in any other spelling are executed by the worker."""
 
 
-def send(
-    capture: Capture,
-    proposer: Proposer,
-    statement: UserStatement,
-    schema_version: Callable[[], int],
-) -> bool:
-    """Have the appliers execute the statement. Return False if the worker has to execute it."""
-    if not _TARGET.match(statement.sql) or not capture.minds_foreign_keys():
-        return False
-    version = schema_version()
-    operations = _operations(capture, proposer, statement)
-    if not operations:
-        return False
-    try:
-        outcome = proposer.propose(WriteSet(version, operations), may_send_back=True)
-    except LockedOut:
-        return False  # As a transaction it can wait in the queue for as long as it takes.
-    verdict = outcome.verdict
-    if verdict.kind is VerdictKind.CONFLICT and isinstance(operations[0], ChangeWhere):
-        # After a change of the schema, try again rather than send every row.
-        return verdict.message == "schema" and send(capture, proposer, statement, schema_version)
-    if verdict.kind is VerdictKind.CONFLICT and verdict.message == "schema":
-        return False
-    if verdict.kind is VerdictKind.OPERATIONAL_ERROR and not isinstance(operations[0], BlindInsert):
-        # The appliers cannot read a row with text that is not UTF-8, but a transaction can.
-        return False
-    raise_verdict(outcome)
-    _answer(capture, statement, operations, verdict)
-    return True
+class BlindWriter:
+    """Turns the statements of one connection into blind writes, and proposes these."""
 
+    def __init__(self, local: LocalTransaction, proposer: Proposer) -> None:
+        self._local = local
+        self._capture = local.capture
+        self._proposer = proposer
+        self._tables: dict[tuple[str, str], BlindTable | None] = {}
+        """The results of `_read_table` under the present schema, by verb and quoted name."""
+        local.capture.on_specs_forgotten = self._tables.clear
 
-def target_table(capture: Capture, statement: UserStatement) -> BlindTable | None:
-    """Return the table that the statement writes, if the appliers would write it as SQLite does."""
-    target = _TARGET.match(statement.sql)
-    if (
-        target is None
-        or statement.many
-        or not statement.is_of_rows
-        or type(statement.params) is not tuple
-    ):
-        return None
-    verb, name = target.groups()
-    if (verb, name) not in capture.unexecuted:
-        capture.unexecuted[verb, name] = _read_table(capture, verb, unquote(name))
-    return capture.unexecuted[verb, name]
+    def send(
+        self,
+        statement: UserStatement,
+        schema_version: Callable[[], int],
+    ) -> bool:
+        """Have the appliers execute the statement. Return False if the worker has to execute it."""
+        if not _TARGET.match(statement.sql) or not self._capture.minds_foreign_keys():
+            return False
+        version = schema_version()
+        operations = self._operations(statement)
+        if not operations:
+            return False
+        try:
+            outcome = self._proposer.propose(WriteSet(version, operations), may_send_back=True)
+        except LockedOut:
+            return False  # As a transaction it can wait in the queue for as long as it takes.
+        verdict = outcome.verdict
+        if verdict.kind is VerdictKind.CONFLICT and isinstance(operations[0], ChangeWhere):
+            # After a change of the schema, try again rather than send every row.
+            return verdict.message == "schema" and self.send(statement, schema_version)
+        if verdict.kind is VerdictKind.CONFLICT and verdict.message == "schema":
+            return False
+        if verdict.kind is VerdictKind.OPERATIONAL_ERROR and not isinstance(
+            operations[0], BlindInsert
+        ):
+            # The appliers cannot read a row with text that is not UTF-8, but a transaction can.
+            return False
+        raise_verdict(outcome)
+        self._answer(statement, operations, verdict)
+        return True
 
-
-def _read_table(capture: Capture, verb: str, name: str) -> BlindTable | None:
-    try:
-        spec, project = capture.spec(name), capture.project
-    except NotReplicable:
-        return None
-    if spec.name in project.uncaptured or name.lower().startswith((PREFIX, "sqlite_")):
-        return None
-    # The project's triggers must fire once, in the worker.
-    may_fire = name.lower() in project.tables or (
-        verb != "INSERT INTO" and project.tables and project.has_actions
-    )
-    columns = [quote(column) for column in spec.table.columns]
-    whole = {
-        "INSERT INTO": f"INSERT INTO {quote(name)} VALUES ({', '.join('?' * len(columns))})",
-        "UPDATE": f"UPDATE {quote(name)} SET {' = ?, '.join(columns)} = ?",
-        "DELETE FROM": f"DELETE FROM {quote(name)} WHERE ?",
-    }[verb]
-    parameters = [None] * (1 if verb == "DELETE FROM" else len(columns))
-    explainer, functions = (
-        Explainer(capture.connection.rows, capture.guard),
-        capture.connection.made_by_user,
-    )
-    # A Python function that hangs or fails must do so in one worker, and not in every node.
-    # Defaults that call one never run in the appliers: see `BlindTable.insert_shape`.
-    try:
+    def _target_table(self, statement: UserStatement) -> BlindTable | None:
+        """Return the table that the statement writes, if the appliers would write it as SQLite does."""
+        target = _TARGET.match(statement.sql)
         if (
-            may_fire
-            or spec.resolves_conflicts
-            or explainer.calls_python(whole, parameters, functions)
+            target is None
+            or statement.many
+            or not statement.is_of_rows
+            or type(statement.params) is not tuple
         ):
             return None
-    except sqlite3.Error:
-        return None  # Executing it will show the error.
-    return by_key.BlindTable(spec)
+        verb, name = target.groups()
+        if (verb, name) not in self._tables:
+            self._tables[verb, name] = self._read_table(verb, unquote(name))
+        return self._tables[verb, name]
 
-
-def _operations(
-    capture: Capture, proposer: Proposer, statement: UserStatement
-) -> tuple[BlindOperation, ...]:
-    table = target_table(capture, statement)
-    if table is None:
-        return ()
-    sql, params = statement.sql, statement.params
-    if sql.startswith("INSERT"):
-        return _inserts(proposer, table, statement)
-    operation_of = by_key.update_operation if sql.startswith("UPDATE") else by_key.delete_operation
-    operation = operation_of(table, sql, params) or by_condition(
-        capture, proposer, table, statement
-    )
-    return () if operation is None else (operation,)
-
-
-def by_condition(
-    capture: Capture, proposer: Proposer, table: BlindTable, statement: UserStatement
-) -> ChangeWhere | None:
-    """Return an UPDATE or DELETE as an operation with its condition, if every node can evaluate
-    that.
-    """
-    if proposer.client.level() < WHERE_LEVEL or capture.connection.overrides(SQLITES_OWN):
-        return None
-    return change_where(table, statement.sql, statement.params)
-
-
-def _inserts(
-    proposer: Proposer, table: BlindTable, statement: UserStatement
-) -> tuple[BlindInsert, ...]:
-    insert, params, spec = read_insert(statement.sql), statement.params, table.spec
-    if insert is None or len(params) != insert.rows * len(insert.columns):
-        return ()
-    if not spec.types.keys() >= set(insert.returning) or large_inserts.is_large(
-        insert.rows, size_of(params)
-    ):
-        return ()
-    shape, width = table.insert_shape(insert.columns), len(insert.columns)
-    if shape is None:
-        return ()
-    operations = []
-    for start in range(0, len(params), width):
-        operation = by_key.insert_operation(
-            shape, params[start : start + width], _asked(table, insert)
+    def _read_table(self, verb: str, name: str) -> BlindTable | None:
+        try:
+            spec, project = self._capture.spec(name), self._capture.project
+        except NotReplicable:
+            return None
+        if spec.name in project.uncaptured or name.lower().startswith((PREFIX, "sqlite_")):
+            return None
+        # The project's triggers must fire once, in the worker.
+        may_fire = name.lower() in project.tables or (
+            verb != "INSERT INTO" and project.tables and project.has_actions
         )
-        if operation is None or (operation.without_key and proposer.client.level() < KEYS_LEVEL):
+        columns = [quote(column) for column in spec.table.columns]
+        whole = {
+            "INSERT INTO": f"INSERT INTO {quote(name)} VALUES ({', '.join('?' * len(columns))})",
+            "UPDATE": f"UPDATE {quote(name)} SET {' = ?, '.join(columns)} = ?",
+            "DELETE FROM": f"DELETE FROM {quote(name)} WHERE ?",
+        }[verb]
+        parameters = [None] * (1 if verb == "DELETE FROM" else len(columns))
+        explainer, functions = self._local.explainer, self._local.connection.made_by_user
+        # A Python function that hangs or fails must do so in one worker, and not in every node.
+        # Defaults that call one never run in the appliers: see `BlindTable.insert_shape`.
+        try:
+            if (
+                may_fire
+                or spec.resolves_conflicts
+                or explainer.calls_python(whole, parameters, functions)
+            ):
+                return None
+        except sqlite3.Error:
+            return None  # Executing it will show the error.
+        return by_key.BlindTable(spec)
+
+    def _operations(self, statement: UserStatement) -> tuple[BlindOperation, ...]:
+        table = self._target_table(statement)
+        if table is None:
             return ()
-        operations.append(operation)
-    return tuple(operations)
+        sql, params = statement.sql, statement.params
+        if sql.startswith("INSERT"):
+            return self._inserts(table, statement)
+        operation_of = (
+            by_key.update_operation if sql.startswith("UPDATE") else by_key.delete_operation
+        )
+        operation = operation_of(table, sql, params) or self._by_condition(table, statement)
+        return () if operation is None else (operation,)
+
+    def condition_of(self, statement: UserStatement) -> ChangeWhere | None:
+        """Return an UPDATE or DELETE as its condition, if every node can evaluate that."""
+        table = self._target_table(statement)
+        return None if table is None else self._by_condition(table, statement)
+
+    def _by_condition(self, table: BlindTable, statement: UserStatement) -> ChangeWhere | None:
+        if self._proposer.client.level() < WHERE_LEVEL or self._local.connection.overrides(
+            SQLITES_OWN
+        ):
+            return None
+        return change_where(table, statement.sql, statement.params)
+
+    def _inserts(self, table: BlindTable, statement: UserStatement) -> tuple[BlindInsert, ...]:
+        insert, params, spec = read_insert(statement.sql), statement.params, table.spec
+        if insert is None or len(params) != insert.rows * len(insert.columns):
+            return ()
+        if not spec.types.keys() >= set(insert.returning) or large_inserts.is_large(
+            insert.rows, size_of(params)
+        ):
+            return ()
+        shape, width = table.insert_shape(insert.columns), len(insert.columns)
+        if shape is None:
+            return ()
+        operations = []
+        for start in range(0, len(params), width):
+            operation = by_key.insert_operation(
+                shape, params[start : start + width], _asked(table, insert)
+            )
+            if operation is None or (
+                operation.without_key and self._proposer.client.level() < KEYS_LEVEL
+            ):
+                return ()
+            operations.append(operation)
+        return tuple(operations)
+
+    def _answer(
+        self,
+        statement: UserStatement,
+        operations: tuple[BlindOperation, ...],
+        verdict: Verdict,
+    ) -> None:
+        """Give the cursor the row count, key and rows that SQLite would have given."""
+        insert = read_insert(statement.sql) if isinstance(operations[0], BlindInsert) else None
+        if insert is None:
+            statement.cursor.answer_unexecuted(UnexecutedResult(verdict.row_count))
+            return
+        (first, *_), spec = operations, self._capture.spec(insert.table)
+        assert isinstance(first, BlindInsert)
+        names = [*(first.table.columns[place] for place in first.returning), *first.returning_names]
+        stored = [dict(zip(names, row, strict=True)) for row in verdict.rows]
+        rows = [
+            tuple(fetched_value(row[name], spec.types[name]) for name in insert.returning)
+            for row in stored
+        ]
+        key: Any = stored[-1].get(spec.rowid_key or "") if stored else None
+        answer = UnexecutedResult(insert.rows, key, insert.returning)
+        statement.cursor.answer_unexecuted(answer, rows if insert.returning else None)
 
 
 def _asked(table: BlindTable, insert: PlainInsert) -> tuple[str, ...]:
     """Return the columns that the verdict must report: those of RETURNING, and the rowid."""
     key = table.spec.rowid_key
     return tuple(dict.fromkeys((*insert.returning, key) if key else insert.returning))
-
-
-def _answer(
-    capture: Capture,
-    statement: UserStatement,
-    operations: tuple[BlindOperation, ...],
-    verdict: Verdict,
-) -> None:
-    """Give the cursor the row count, key and rows that SQLite would have given."""
-    insert = read_insert(statement.sql) if isinstance(operations[0], BlindInsert) else None
-    if insert is None:
-        statement.cursor.answer_unexecuted(UnexecutedResult(verdict.row_count))
-        return
-    (first, *_), spec = operations, capture.spec(insert.table)
-    assert isinstance(first, BlindInsert)
-    names = [*(first.table.columns[place] for place in first.returning), *first.returning_names]
-    stored = [dict(zip(names, row, strict=True)) for row in verdict.rows]
-    rows = [
-        tuple(fetched_value(row[name], spec.types[name]) for name in insert.returning)
-        for row in stored
-    ]
-    key: Any = stored[-1].get(spec.rowid_key or "") if stored else None
-    answer = UnexecutedResult(insert.rows, key, insert.returning)
-    statement.cursor.answer_unexecuted(answer, rows if insert.returning else None)

@@ -42,6 +42,8 @@ class ReplicatedDatabaseWrapperMixin:
     """Makes Django's SQLite `DatabaseWrapper`, or a subclass of it, a replicated one."""
 
     replication: Replication
+    connection: Any
+    run_on_commit: list[Any]
     init_commands: list[str]
     """The statements of `OPTIONS["init_command"]`. Django sets this attribute."""
     _needs_rollback = False
@@ -107,7 +109,7 @@ class ReplicatedDatabaseWrapperMixin:
 
     def replicated_cursor(self, factory: type[ReplicatedCursor]) -> ReplicatedCursor:
         """Return a cursor of this class that executes through the connection's transaction."""
-        cursor = self.connection.cursor(factory=factory)  # type: ignore[attr-defined]
+        cursor = self.connection.cursor(factory=factory)
         cursor.execute_statement = self.replication.transaction.execute
         return cursor  # type: ignore[no-any-return]
 
@@ -138,7 +140,7 @@ class ReplicatedDatabaseWrapperMixin:
     def close_if_unusable_or_obsolete(self) -> None:
         """Also close a connection whose file was replaced, since it would show no more changes."""
         super().close_if_unusable_or_obsolete()  # type: ignore[misc]
-        if self.connection is not None and not self.replication.freshness.is_file_here():  # type: ignore[attr-defined]
+        if self.connection is not None and not self.replication.freshness.is_file_here():
             self.close()  # type: ignore[attr-defined]
 
     def _close(self) -> None:
@@ -188,12 +190,12 @@ class ReplicatedDatabaseWrapperMixin:
             django.is_beginning = before
 
     def _commit(self) -> None:
-        if self.connection is not None:  # type: ignore[attr-defined]
+        if self.connection is not None:
             with debug_transaction(self, "COMMIT"), self.wrap_database_errors:  # type: ignore[attr-defined]
                 self.replication.transaction.commit()
 
     def _rollback(self) -> None:
-        if self.connection is not None:  # type: ignore[attr-defined]
+        if self.connection is not None:
             with debug_transaction(self, "ROLLBACK"), self.wrap_database_errors:  # type: ignore[attr-defined]
                 self.replication.transaction.roll_back()
 
@@ -231,6 +233,6 @@ class DatabaseWrapper(ReplicatedDatabaseWrapperMixin, sqlite3.DatabaseWrapper):
     ops_class = DatabaseOperations
 
     @classproperty
-    def creation_class(cls) -> Any:  # type: ignore[override]  # noqa: N805 - Django's decorator
+    def creation_class(cls) -> Any:  # noqa: N805 - Django's decorator
         """The class by which Django's test runner makes test databases, and so enters test mode."""
         return import_string("raftdjango.testing.creation.DatabaseCreation")

@@ -266,10 +266,6 @@ class LockedConnection(sqlite3.Connection):
         """Refuse: the connection would leave the replicated file for a copy in memory."""
         _refuse("deserialize() would have this connection leave the replicated database")
 
-    def set_trigger_depth(self, depth: int) -> None:
-        """Limit the depth of triggers. The capture sets 0 to forbid writes between transactions."""
-        super().setlimit(sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH, depth)
-
     def setlimit(self, category: int, limit: int, /) -> int:
         """Set any of SQLite's limits except the depth of triggers, which the capture controls."""
         if category == sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH:

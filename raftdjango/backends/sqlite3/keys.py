@@ -21,8 +21,8 @@ from raftdjango.entries import Command, Insert, KeyLease, VerdictKind, encode_co
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftdjango.backends.sqlite3.capture.triggers import Capture
     from raftdjango.backends.sqlite3.history import HistoryStep
+    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.client import NodeClient
     from raftdjango.entries import Operation
 
@@ -44,8 +44,8 @@ class ReturnedKeys(NamedTuple):
 class Keys:
     """Tracks the automatic keys of one transaction. Every dictionary maps a table to a key."""
 
-    def __init__(self, capture: Capture) -> None:
-        self._capture = capture
+    def __init__(self, local: LocalTransaction) -> None:
+        self._local = local
         self._counted_from: dict[str, int] = {}
         """SQLite's counter when the local transaction began."""
         self._taken: dict[str, int] = {}
@@ -64,7 +64,7 @@ class Keys:
         Return a table in which others have taken a key that this transaction's code knows, if there
         is one.
         """
-        connection, counters = self._capture.connection, self._counters()
+        connection, counters = self._local.connection, self._counters()
         self._taken, self._used = dict(counters), {}
         for table, leased in connection.rows(_LEASED):
             self._taken[table] = max(leased, counters.get(table, 0))
@@ -73,7 +73,7 @@ class Keys:
             # raw SQL.
             last = own.start - 1 if leased in own else leased
             if last > counters.get(table, 0):
-                with self._capture.guard.unlocked():
+                with self._local.guard.unlocked():
                     connection.rows("DELETE FROM main.sqlite_sequence WHERE name = ?", (table,))
                     connection.rows("INSERT INTO main.sqlite_sequence VALUES (?, ?)", (table, last))
                 counters[table] = last
@@ -151,7 +151,7 @@ class Keys:
 
     def _counters(self) -> dict[str, int]:
         try:
-            return {name: last or 0 for name, last in self._capture.connection.rows(_COUNTERS)}
+            return {name: last or 0 for name, last in self._local.connection.rows(_COUNTERS)}
         except sqlite3.OperationalError as error:
             if "no such table" not in str(error):
                 raise

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Operation, Row, Verdict
 
 PIECE_BYTES, PIECE_ROWS = 2 * 1024 * 1024, 10_000
-"""A piece ends with the row that reaches one of these."""
+"""A piece ends with the row that reaches this many bytes, or this many rows."""
 PIECES_MIN = 3
 """Rows that would fill fewer pieces stay in the write-set, since staging writes each row twice."""
 UNSTAGED_AT_ONCE = 3

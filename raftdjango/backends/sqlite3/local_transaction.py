@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any
 from django.db.backends.utils import strip_quotes
 
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable
+from raftdjango.sql.explain import Explainer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture
+    from raftdjango.backends.sqlite3.connection import LockedConnection
 
 STATE_SQL = "SELECT schema_version, applied_index, applied_term FROM main.raftdjango_state"
 NOT_SET_UP = (
@@ -50,8 +52,9 @@ class Interrupted(Exception):
 class LocalTransaction:
     """Opens and rolls back SQLite's transactions on one connection, and runs statements in them."""
 
-    def __init__(self, capture: Capture) -> None:
-        self.connection = capture.connection
+    def __init__(self, connection: LockedConnection, capture: Capture) -> None:
+        self.connection = connection
+        self.explainer = Explainer(connection.rows, capture.guard)
         self.capture = capture
         self.guard = capture.guard
         self.state = LocalState.IDLE

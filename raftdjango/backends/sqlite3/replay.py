@@ -20,7 +20,7 @@ from raftdjango.backends.sqlite3.local_transaction import Interrupted
 from raftdjango.backends.sqlite3.verdicts import SCHEMA_CHANGED
 from raftdjango.exceptions import NotReplicable, ReplicationError, TransactionConflict
 from raftdjango.sql.classify import WRITES, Kind
-from raftdjango.sql.explain import ANY_TABLE, Explainer
+from raftdjango.sql.explain import ANY_TABLE
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case
 from raftdjango.sql.values import STORAGE_TYPES
@@ -29,9 +29,8 @@ from raftdjango.system_tables.changes import Changes
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftdjango.backends.sqlite3.capture.triggers import Capture
     from raftdjango.backends.sqlite3.history import History, HistoryStep, StatementAnswer
-    from raftdjango.backends.sqlite3.local_transaction import Snapshot
+    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
     from raftdjango.entries import Row, Table
 
 ROWS_AT_ONCE = 10_000
@@ -39,7 +38,7 @@ ROWS_AT_ONCE = 10_000
 
 def replay(
     history: History,
-    capture: Capture,
+    local: LocalTransaction,
     snapshot: Snapshot,
     *,
     perform: Callable[[UserStatement], None],
@@ -56,24 +55,22 @@ def replay(
         if history.changes_schema:
             return TransactionConflict(SCHEMA_CHANGED)
         seen = -1  # A change of the schema erases the record of which tables were written.
-    is_newer = (
-        seen != snapshot.index and Changes(capture.connection.cursor()).last(ANY_TABLE) > seen
-    )
+    is_newer = seen != snapshot.index and Changes(local.connection.cursor()).last(ANY_TABLE) > seen
     if not history.complete:
-        return _without_steps(history, capture, is_newer=is_newer)
+        return _without_steps(history, local, is_newer=is_newer)
     has_written = False
     for step in history.steps:
         if must_yield():
             raise Interrupted
         has_written |= step.kind in WRITES
         is_sure = step.kind is Kind.READ and not (is_newer or has_written)
-        if not is_sure and (conflict := _repeat(capture, perform, step, seen, is_newer=is_newer)):
+        if not is_sure and (conflict := _repeat(local, perform, step, seen, is_newer=is_newer)):
             return conflict
     return None
 
 
 def _without_steps(
-    history: History, capture: Capture, *, is_newer: bool
+    history: History, local: LocalTransaction, *, is_newer: bool
 ) -> TransactionConflict | None:
     """Go on with a transaction whose history was too long to keep, if nothing has been written."""
     if is_newer or history.writes:
@@ -81,12 +78,12 @@ def _without_steps(
             "This transaction has too many statements for a replay: split it."
         )
     for name in history.savepoints:
-        capture.connection.execute(f"SAVEPOINT {quote(name)}")
+        local.connection.execute(f"SAVEPOINT {quote(name)}")
     return None
 
 
 def _repeat(
-    capture: Capture,
+    local: LocalTransaction,
     perform: Callable[[UserStatement], None],
     step: HistoryStep,
     seen: int,
@@ -94,7 +91,7 @@ def _repeat(
     is_newer: bool,
 ) -> TransactionConflict | None:
     """Execute one statement again. `is_newer` says whether others have written after `seen`."""
-    with closing(capture.connection.cursor(ComparingCursor)) as cursor:
+    with closing(local.connection.cursor(ComparingCursor)) as cursor:
         again = UserStatement(
             cursor, step.sql, step.params, many=step.many, as_statement=step.as_statement
         )
@@ -111,25 +108,27 @@ def _repeat(
             step.answer.count, step.answer.key = now.count, now.key  # The code may read them later.
             return None
         if step.kind is Kind.READ and not (now.error or step.answer.error):
-            return _read_changed(capture, step, again, now, seen)
+            return _read_changed(local, step, again, now, seen)
     if is_newer or now.error != step.answer.error:
         return conflicts.write_changed(step.answer, now)
     return None if step.kind is Kind.PRAGMA else TransactionConflict(conflicts.BY_CHANCE)
 
 
 def _read_changed(
-    capture: Capture, step: HistoryStep, again: UserStatement, now: StatementAnswer, seen: int
+    local: LocalTransaction,
+    step: HistoryStep,
+    again: UserStatement,
+    now: StatementAnswer,
+    seen: int,
 ) -> TransactionConflict | None:
     """Return the conflict of a query that gives other rows now.
 
     There is none if its tables are unchanged, since the query then only depends on time or chance.
     """
-    read = Explainer(capture.connection.rows, capture.guard).tables_read(
-        again.driver_sql(), step.params or ()
-    )
-    changes = Changes(capture.connection.cursor())
+    read = local.explainer.tables_read(again.driver_sql(), step.params or ())
+    changes = Changes(local.connection.cursor())
     by_others = any(changes.last(table) > seen for table in read) or seen < 0
-    if not by_others and not _has_written(capture, read):
+    if not by_others and not _has_written(local, read):
         return None
     if changes.last(ANY_TABLE) <= seen:
         return TransactionConflict(conflicts.BY_CHANCE)
@@ -138,18 +137,22 @@ def _read_changed(
     if table:
         try:
             columns = [column[0] for column in again.cursor.description or ()]
-            key = _changed_key(capture.spec(table).table, columns, step.answer.result, now.result)
+            key = _changed_key(
+                local.capture.spec(table).table, columns, step.answer.result, now.result
+            )
         except NotReplicable:
             pass  # This is a view, or a table without a primary key.
     return conflicts.read_changed(table, key)
 
 
-def _has_written(capture: Capture, tables: Iterable[str]) -> bool:
+def _has_written(local: LocalTransaction, tables: Iterable[str]) -> bool:
     """Return whether the transaction itself has changed one of these tables."""
-    written = {(op, number) for number, op, _ in capture.entries()}
+    written = {(op, number) for number, op, _ in local.capture.entries()}
     if any(op == STATEMENT for op, _ in written) or (written and ANY_TABLE in tables):
         return True
-    names = {fold_case(capture.specs[number].name) for _, number in written if number is not None}
+    names = {
+        fold_case(local.capture.specs[number].name) for _, number in written if number is not None
+    }
     return not names.isdisjoint(map(fold_case, tables))
 
 

@@ -66,10 +66,13 @@ class Replication:
         # Uncommitted pages in SQLite's log would look as if another program had written to the
         # file, and a forked child could not close the connection safely.
         connection.execute("PRAGMA cache_spill = OFF")
-        self.capture = Capture(connection)
+        self.capture = Capture(connection, connection.lock, connection)
         self.capture.forbid_changes()
         connection.guard_by(self.capture.guard)
-        local, parts = LocalTransaction(self.capture), substitutes.get(django.alias, _USUAL_PARTS)
+        local, parts = (
+            LocalTransaction(connection, self.capture),
+            substitutes.get(django.alias, _USUAL_PARTS),
+        )
         lock = WriteLock(
             django.alias,
             local.busy_timeout_ms() / 1000,

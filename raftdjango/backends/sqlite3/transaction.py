@@ -35,13 +35,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
 from django.db import OperationalError
 
 from raftdjango.backends.sqlite3 import (
-    autocommit,
     conflicts,
     large_deletes,
     large_inserts,
     modes,
     refusals,
 )
+from raftdjango.backends.sqlite3.autocommit import BlindWriter
 from raftdjango.backends.sqlite3.capture.journal import changed_rows, operations
 from raftdjango.backends.sqlite3.history import History, StatementAnswer
 from raftdjango.backends.sqlite3.keys import Keys, ReturnedKeys
@@ -140,6 +140,7 @@ class Transaction:
         self.lock = lock
         self.proposer = proposer
         self.freshness = freshness
+        self.blind = BlindWriter(local, proposer)
         weak = weakref.proxy(self)  # The watchdog must not keep a finished thread's connection.
         lock.ask_to_yield = lambda hold, idle_s: weak.yield_lock(hold, idle_s=idle_s)
         self.progress = self._new_progress(Mode())
@@ -184,7 +185,7 @@ class Transaction:
             raise
 
     def _new_progress(self, mode: Mode) -> Progress:
-        return Progress(mode, Keys(self.local.capture), locks_to_read=mode.name != modes.DEFERRED)
+        return Progress(mode, Keys(self.local), locks_to_read=mode.name != modes.DEFERRED)
 
     def _ensure_begun(self) -> None:
         """Begin a transaction with its first statement, as SQLite does when autocommit is off."""
@@ -372,7 +373,7 @@ class Transaction:
 
     def _write_in_autocommit(self, statement: UserStatement) -> None:
         """Send the statement unexecuted, or else commit it as a transaction of its own."""
-        if autocommit.send(self.local.capture, self.proposer, statement, self._schema_version):
+        if self.blind.send(statement, self._schema_version):
             return
         progress = self.progress = self._new_progress(self.django.next_mode(None))
         progress.single, progress.history.writes, self.is_open = statement, True, True
@@ -381,7 +382,7 @@ class Transaction:
             raise progress.failure
 
     def _schema_version(self) -> int:
-        return self.local.capture.follow_version(self.local.snapshot)
+        return self.local.capture.follow_version(self.local.snapshot().schema_version)
 
     def _execute_in_transaction(self, statement: UserStatement) -> None:
         if statement.kind is not Kind.WRITE or not self._count_large_delete(statement):
@@ -435,7 +436,7 @@ class Transaction:
             return False
         self._prepare(needs_lock=True)
         self.follow_schema()
-        condition = large_deletes.count_instead(self.local.capture, self.proposer, statement)
+        condition = large_deletes.count_instead(self.local, self.blind, statement)
         if condition is not None:
             self._remember(statement)
             self._close_local()
@@ -620,7 +621,7 @@ class Transaction:
         else:
             conflict = replay(
                 history,
-                local.capture,
+                local,
                 snapshot,
                 perform=self._perform,
                 must_yield=self.lock.must_yield,

@@ -16,5 +16,8 @@ def sending_at_once(transport: asyncio.BaseTransport) -> asyncio.Transport:
     """
     # uvloop's transports do not inherit from asyncio's classes.
     stream = cast("asyncio.Transport", transport)
-    stream.set_write_buffer_limits(high=0)
+    # A TLS transport pauses its protocol as soon as the buffer *reaches* the limit. With a limit of
+    # 0 it would pause after every write, until the peer's next frame arrives.
+    is_tls = stream.get_extra_info("sslcontext") is not None
+    stream.set_write_buffer_limits(high=1 if is_tls else 0)
     return stream

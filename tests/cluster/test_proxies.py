@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests.harness import Cluster, Server
+from tests.harness import Cluster, Server, Worker
 from tests.waiting import wait_until
 
 UPGRADE = """
@@ -93,6 +94,12 @@ def proxied(
             assert " 101 " not in log.read_text()
 
 
+def seconds_of_a_write(worker: Worker, name: str) -> float:
+    began = time.monotonic()
+    worker.call("create_item", name)
+    return time.monotonic() - began
+
+
 def test_entries_larger_than_the_proxy_takes_in_a_request(proxied: Cluster) -> None:
     leader = proxied.leader()
     proxied.worker(leader).call("migrate")
@@ -100,6 +107,9 @@ def test_entries_larger_than_the_proxy_takes_in_a_request(proxied: Cluster) -> N
         worker = proxied.worker(name)
         worker.call("create_item", f"{name}" + "x" * 3_000_000)
         worker.call("create_item", f"{name}, small")
+    # No message waits for the next keepalive of its stream, which would cost 0.25 s or more.
+    follower = proxied.worker(proxied.followers()[0])
+    assert sorted(seconds_of_a_write(follower, f"timed {n}") for n in range(20))[2] < 0.2
     proxied.assert_equal()
     proxied.assert_quiet_logs()
     wait_until(lambda: proxied.leader() == leader, "the same leader")

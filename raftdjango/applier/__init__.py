@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from raftdjango.applier.database import copy_database, open_database, remove_database
 from raftdjango.applier.engine import Applier
-from raftdjango.applier.errors import Locked, OutOfOrder, VerificationFailed
+from raftdjango.applier.errors import Locked, OutOfOrder
 from raftdjango.applier.log_entries import Applied, LogEntry
 from raftdjango.system_tables.errors import EnvironmentFault
 
@@ -23,7 +23,6 @@ __all__ = [
     "Locked",
     "LogEntry",
     "OutOfOrder",
-    "VerificationFailed",
     "copy_database",
     "open_database",
     "remove_database",

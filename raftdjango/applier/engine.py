@@ -59,13 +59,6 @@ LOCK_TIMEOUT_S = 5.0
 class Applier:
     """Applies entries to one database. Only one thread at a time may use it."""
 
-    def __new__(cls, connection, *, nested=False, pinning=None, **options):  # type: ignore[no-untyped-def]
-        if nested:
-            from raftdjango.testing.applier import NestedApplier
-
-            return NestedApplier(connection, pinning or Pinning(connection))
-        return super().__new__(cls)
-
     def __init__(
         self,
         connection: sqlite3.Connection,
@@ -79,10 +72,6 @@ class Applier:
         `SqliteWriteLock` explains `waiting` and the timeout, and `StateMachine` explains
         `after_write_set`.
         """
-        if after_write_set is None:  # transitional
-            from raftdjango.testing.applier import verify_digest
-
-            after_write_set = partial(verify_digest, connection)
         self._connection = connection
         self._cursor = connection.cursor()
         pinning = Pinning(connection, outside="refused")

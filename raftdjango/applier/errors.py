@@ -43,10 +43,6 @@ class OutOfOrder(EnvironmentFault):
     """The caller passed an entry that does not follow the database's applied index."""
 
 
-class VerificationFailed(EnvironmentFault):
-    """In verify mode, the applied tables differ from those of the worker's local transaction."""
-
-
 class TransactionLost(EnvironmentFault):
     """An entry's SQL, such as INSERT OR ROLLBACK, failed and rolled back the whole transaction.
 

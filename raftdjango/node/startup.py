@@ -24,7 +24,7 @@ from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.startup_checks import check_rights as check_rights
+from raftdjango.node.startup_checks import check_rights
 from raftdjango.node.startup_checks import check_state, save_stop_index
 
 if TYPE_CHECKING:

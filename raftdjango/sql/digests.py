@@ -85,9 +85,3 @@ def _tables_with_rows(
         for table in compress(part, filled):
             found[table.name.lower()] = describe(cursor.connection, table)
     return found
-
-
-def expected_digest(connection, write_set):  # type: ignore[no-untyped-def]
-    from raftdjango.testing import applier
-
-    return applier.expected_digest(connection, write_set)

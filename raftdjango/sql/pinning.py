@@ -250,36 +250,6 @@ def _as_time_argument(argument: Any) -> Any:
     return argument.partition("\0")[0] if isinstance(argument, str) else argument
 
 
-_TOKEN = re.compile(
-    r"""--[^\n]*|/\*.*?(?:\*/|\Z)            # comments
-    |'(?P<text>(?:[^']|'')*)'               # a string
-    |"(?P<quoted>(?:[^"]|"")*)"|`(?P<tick>(?:[^`]|``)*)`|\[(?P<bracket>[^\]]*)\]
-    |(?P<word>[^\x00-@\[-^`{-\x7f][\w$]*)    # said by what it is not: that compiles 50 times as fast
-    |(?P<mark>[^\s])""",
-    re.VERBOSE | re.DOTALL,
-)
-
-
-class Token(NamedTuple):
-    """A piece of SQL."""
-
-    kind: str
-    """`word`, `name` (quoted), `text` or `mark`."""
-    text: str
-    """Without quotes."""
-    start: int
-    """Where it is in the SQL."""
-
-
-def tokens(sql: str) -> Iterator[Token]:
-    """The SQL without comments and white space."""
-    for match in _TOKEN.finditer(sql):
-        kind = match.lastgroup
-        if kind is not None:
-            quoted = kind in {"quoted", "tick", "bracket"}
-            yield Token("name" if quoted else kind, match[kind], match.start())
-
-
 def unpinnable(sql: str, *, in_time_zone: bool = False) -> str | None:
     """Return why a statement could give different results on different nodes, or None.
 

@@ -20,8 +20,6 @@ _ADD = f"INSERT INTO main.{CHANGES} (log_index, name) VALUES (?, ?)"
 _CHANGE = f"UPDATE main.{CHANGES} SET log_index = ? WHERE name = ?"
 _CLEAR = f"DELETE FROM main.{CHANGES}"
 
-folded = fold_case  # transitional
-
 
 class Changes:
     """The table `raftdjango_changes`, with a write buffer for the open transaction."""

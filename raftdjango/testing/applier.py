@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.errors import VerificationFailed
 from raftdjango.applier.state_machine import StateMachine
 from raftdjango.applier.statements import execute_pinned
 from raftdjango.entries import Statement, decode_command
 from raftdjango.sql.digests import tables_digest, user_tables
+from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
@@ -20,6 +20,10 @@ if TYPE_CHECKING:
     from raftdjango.sql.pinning import Pinning
 
 _SAVEPOINT = "raftdjango_nested"
+
+
+class VerificationFailed(EnvironmentFault):
+    """In verify mode, the applied tables differ from those of the worker's local transaction."""
 
 
 class NestedApplier:
@@ -56,8 +60,6 @@ class NestedApplier:
         self._connection.execute(f"RELEASE {_SAVEPOINT}")
         assert verdict is not None
         return verdict
-
-    apply_nested = apply  # transitional
 
 
 def expected_digest(connection: sqlite3.Connection, write_set: WriteSet) -> bytes:

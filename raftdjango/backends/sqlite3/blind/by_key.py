@@ -19,8 +19,8 @@ from raftdjango.sql.determinism import is_literal
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.tokenizer import QUOTED_NAME_PATTERN, TokenKind, tokenize
 from raftdjango.sql.values import NotBindable, bound_row, to_number, with_numbers
-from raftdjango.sql.values import converter as converter
-from raftdjango.sql.values import size_of as size_of
+from raftdjango.sql.values import converter
+from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -261,6 +261,3 @@ def _keys(spec: TableSpec, parameters: Sequence[Any]) -> tuple[Row, ...] | None:
     if len(set(texts)) < len(texts):
         return None  # Under the column's collation, two of the texts may name the same row.
     return tuple((key,) for key in keys)
-
-
-Quoted, Insert, NAME, names_in = BlindTable, PlainInsert, QUOTED_NAME_PATTERN, _quoted_names

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.capture.tables import TableSpec
 
-PRODUCT_PREFIX = PREFIX  # transitional
 JOURNAL = "raftdjango_journal"
 
 _READS = frozenset(

@@ -182,8 +182,3 @@ def _why_nondeterministic(trigger: CreateTrigger, python_functions: set[str]) ->
     if any(token.symbol in {"ROLLBACK", "FAIL"} for token in tokens):
         return "what it undoes beside its own statement would differ there"
     return None
-
-
-class _Trigger(CreateTrigger):  # transitional
-    def with_condition(self, condition: str = CONDITION) -> str:
-        return super().with_condition(condition)

@@ -82,11 +82,10 @@ class Capture:
     def __init__(
         self,
         connection: sqlite3.Connection,
-        lock: AbstractContextManager[object] | None = None,
-        functions: ProjectFunctions | None = None,
+        lock: AbstractContextManager[object],
+        functions: ProjectFunctions,
     ) -> None:
         """Capture on `connection`, which threads use only while they hold the reentrant `lock`."""
-        lock, functions = lock or connection.lock, functions or connection  # transitional
         self.connection = connection
         self._lock = lock
         self._functions = functions
@@ -98,8 +97,7 @@ class Capture:
         self._spec_cache: dict[str, TableSpec] = {}
         self._version: int | None = None
         """A replicated schema version that no spec is older than, or None if not yet known."""
-        self.unexecuted = {}  # transitional
-        self.on_specs_forgotten: Callable[[], None] = self.unexecuted.clear
+        self.on_specs_forgotten: Callable[[], None] = lambda: None
         """Called when the schema may have changed, to drop what was derived from specs."""
         self._project: ProjectTriggers | None = None
         self._recently_written: dict[str, None] = {}
@@ -251,7 +249,6 @@ class Capture:
         Call this outside a transaction, after reading the version. A spec may then be newer than
         the version, which the applier rejects as a conflict, but it is never older.
         """
-        version = version().schema_version if callable(version) else version  # transitional
         if version != self._version:
             self.follow_schema()
             self._version = version

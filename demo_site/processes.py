@@ -57,7 +57,7 @@ def command_of(pid: int) -> list[str]:
 
 
 @dataclass(frozen=True)
-class Recorded:
+class DemoProcess:
     """One process of a demo, identified by its PID and start time."""
 
     name: str
@@ -65,7 +65,7 @@ class Recorded:
     started: str
 
     @classmethod
-    def of(cls, name: str, pid: int) -> Recorded:
+    def of(cls, name: str, pid: int) -> DemoProcess:
         """Identify the running process with this PID."""
         return cls(name, pid, started_at(pid))
 
@@ -82,26 +82,26 @@ class Recorded:
                 return
 
 
-class Record:
+class ProcessList:
     """The file `processes.json`, which lists the supervisor and then its children."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / "processes.json"
 
-    def save(self, processes: Iterable[Recorded]) -> None:
+    def save(self, processes: Iterable[DemoProcess]) -> None:
         """Replace the file atomically with a list of these processes."""
         text = json.dumps([[p.name, p.pid, p.started] for p in processes])
         partial = self._path.with_suffix(".partial")
         partial.write_text(text)
         partial.replace(self._path)
 
-    def load(self) -> list[Recorded]:
+    def load(self) -> list[DemoProcess]:
         """Return the listed processes that are still running."""
         try:
             saved = json.loads(self._path.read_text())
         except FileNotFoundError:
             return []
-        return [process for process in (Recorded(*row) for row in saved) if process.alive()]
+        return [process for process in (DemoProcess(*row) for row in saved) if process.alive()]
 
     def forget(self) -> None:
         """Delete the file, because the demo has ended."""
@@ -112,12 +112,12 @@ def register_site(node_folder: Path, file: str = SITE_FILE) -> None:
     """Note this process in a node's folder, so that `started_by_hand` can find it."""
     node_folder.mkdir(parents=True, exist_ok=True)
     kind = file.removesuffix(".json")
-    process = Recorded.of(f"{node_folder.name} {kind}", os.getpid())
+    process = DemoProcess.of(f"{node_folder.name} {kind}", os.getpid())
     text = json.dumps([process.name, process.pid, process.started])
     (node_folder / file).write_text(text)
 
 
-def started_by_hand(folder: Path, others: Iterable[Recorded] = ()) -> list[Recorded]:
+def started_by_hand(folder: Path, others: Iterable[DemoProcess] = ()) -> list[DemoProcess]:
     """Return the running processes that use the demo's folders and are not among `others`.
 
     Sites and workers come before raftnodes, which is the order in which to stop them.
@@ -129,14 +129,14 @@ def started_by_hand(folder: Path, others: Iterable[Recorded] = ()) -> list[Recor
     return [p for p in (*sites, *nodes) if p is not None and p.alive() and p.pid not in known]
 
 
-def _site(path: Path) -> Recorded | None:
+def _site(path: Path) -> DemoProcess | None:
     try:
-        return Recorded(*json.loads(path.read_text()))
+        return DemoProcess(*json.loads(path.read_text()))
     except (OSError, ValueError, TypeError):  # The process ended, or was killed while writing.
         return None
 
 
-def _raftnode(lock: Path) -> Recorded | None:
+def _raftnode(lock: Path) -> DemoProcess | None:
     """Return the raftnode process that holds this data directory lock, or None if none does."""
     try:
         with lock.open() as file:
@@ -151,10 +151,10 @@ def _raftnode(lock: Path) -> Recorded | None:
         return None
     if not holder.isdigit() or "raftnode" not in command_of(int(holder)):
         return None
-    return Recorded.of(f"{lock.parent.parent.name} node", int(holder))
+    return DemoProcess.of(f"{lock.parent.parent.name} node", int(holder))
 
 
-def end(processes: Iterable[Recorded], timeout_s: float) -> list[Recorded]:
+def end(processes: Iterable[DemoProcess], timeout_s: float) -> list[DemoProcess]:
     """Send SIGTERM to the processes, kill those still running after `timeout_s`, and return the
     killed ones.
     """
@@ -167,7 +167,7 @@ def end(processes: Iterable[Recorded], timeout_s: float) -> list[Recorded]:
     return left
 
 
-def wait_for_end(processes: Iterable[Recorded], timeout_s: float) -> list[Recorded]:
+def wait_for_end(processes: Iterable[DemoProcess], timeout_s: float) -> list[DemoProcess]:
     """Wait up to `timeout_s` for the processes to end, and return those that are still running."""
     deadline = time.monotonic() + timeout_s
     left = list(processes)

@@ -18,7 +18,7 @@ from demo_site.layout import (
     NODES_VARIABLE,
     Layout,
 )
-from demo_site.processes import Record, Recorded, end, started_by_hand
+from demo_site.processes import DemoProcess, ProcessList, end, started_by_hand
 from raftdjango.conf import NODE_ID_VARIABLE
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Child:
             errors="replace",
             start_new_session=True,
         )
-        self.recorded = Recorded.of(name, self.process.pid)
+        self.recorded = DemoProcess.of(name, self.process.pid)
         self._reader = threading.Thread(target=self._read, name=f"log of {name}", daemon=True)
         self._reader.start()
 
@@ -111,7 +111,7 @@ class Supervisor:
         self.layout = layout
         self.print_line = print_line
         self.children: list[Child] = []
-        self.record = Record(folder)
+        self.record = ProcessList(folder)
         self.stopping = threading.Event()
         self._signals = 0
 
@@ -137,7 +137,9 @@ class Supervisor:
         environment = child_environment(self.folder, self.layout, node_id)
         child = Child(f"{node_id} {kind}", list(arguments), environment, self.print_line)
         self.children.append(child)
-        self.record.save([Recorded.of("demo", os.getpid()), *(c.recorded for c in self.children)])
+        self.record.save(
+            [DemoProcess.of("demo", os.getpid()), *(c.recorded for c in self.children)]
+        )
         return child
 
     def ended(self) -> list[Child]:

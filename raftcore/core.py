@@ -51,10 +51,10 @@ from raftcore.messages import (
     TimeoutNow,
 )
 from raftcore.protocol import (
+    batching,
     compaction,
     election,
     follower,
-    gathering,
     heartbeats,
     leader,
     priority,
@@ -232,7 +232,7 @@ class RaftCore:
         entry.
         """
         self._advance(now_ms)
-        gathering.hurry(self._node, member)
+        batching.hurry(self._node, member)
 
     def next_timer(self) -> int | None:
         """Return when `handle_timer` is next due, or None. Any input may change that time."""

@@ -122,7 +122,7 @@ def database_path(alias: str) -> Path:
     return Path(name).absolute()
 
 
-def missing_folder(alias: str, path: Path) -> str:
+def database_folder_problem(alias: str, path: Path) -> str:
     """Return a message if the database file's folder is missing or this process cannot use the
     file.
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from django.db import IntegrityError, OperationalError
+from django.db import IntegrityError, OperationalError, connections
 
 from raftdjango.row_names import model_label
+from raftdjango.wire.commit_token import CommitToken
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -107,9 +108,19 @@ class CommitUncertain(ReplicationError):
             return self._resolver(timeout_s)
         if not self.token:
             return None
-        from raftdjango.transaction.resolving import resolve
+        return resolve_token(self.token, timeout_s)
 
-        return resolve(self.token, timeout_s)
+
+def resolve_token(token: str, timeout_s: float) -> bool | None:
+    """Ask this machine's raftnode what became of the write that a `CommitUncertain` names."""
+    uncertain = CommitToken.parse(token)
+    replication = getattr(connections[uncertain.alias], "replication", None)
+    if replication is None:
+        raise ValueError(
+            f"The token names the database {uncertain.alias!r}, which is not replicated here."
+        )
+    made: bool | None = replication.client.resolve(uncertain, timeout_s=timeout_s)
+    return made
 
 
 class TransactionTooLarge(ReplicationError):

@@ -36,14 +36,14 @@ class ReplicatedRouter:
     If `default` itself is replicated, the router has no opinion about other models.
     """
 
-    copy = ""
+    dumped_alias = ""
     """The alias of a backup file while `dumpdata` reads it. A backup contains replicated models
     too.
     """
 
     def db_for_read(self, model: type[Model], **hints: Any) -> str | None:
         # While a backup is dumped, related rows have to come from the backup as well.
-        return None if self.copy else replicated_alias_of(model)
+        return None if self.dumped_alias else replicated_alias_of(model)
 
     def db_for_write(self, model: type[Model], **hints: Any) -> str | None:
         return replicated_alias_of(model)
@@ -66,7 +66,7 @@ class ReplicatedRouter:
             alias = replicated_alias_of(apps.get_model(app_label, model_name))
         except LookupError:
             return None
-        if db == self.copy:
+        if db == self.dumped_alias:
             return None
         if alias is not None:
             return db == alias

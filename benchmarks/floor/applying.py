@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class ApplyingNode(Node):
-    """Speaks as much of the local channel as the workloads need."""
+    """Speaks as much of the worker protocol as the workloads need."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -33,21 +33,21 @@ class ApplyingNode(Node):
         answer = Answer(cluster_time_ms=1, level=LEVEL)
         if request.HasField("hello"):
             answer.welcome.transaction_bytes_max = 2**26
-        elif request.HasField("take_turn"):
+        elif request.HasField("lock"):
             self._queue.append(writer)
             if len(self._queue) > 1:
                 return None
-        elif request.HasField("end_turn") and self._queue[:1] == [writer]:
+        elif request.HasField("unlock") and self._queue[:1] == [writer]:
             self._grant_next()
         if not request.HasField("hello"):
-            answer.turn.begun = True
+            answer.lock_state.granted = True
         writer.sendall(frame(answer.SerializeToString()))
         return None
 
     def _grant_next(self) -> None:
         del self._queue[:1]
         if self._queue:
-            self._queue[0].sendall(frame(Answer(turn={"begun": True}).SerializeToString()))
+            self._queue[0].sendall(frame(Answer(lock_state={"granted": True}).SerializeToString()))
 
     def apply(self, entries: list[bytes]) -> None:
         numbered = enumerate(entries, self._applier.state.applied_index + 1)

@@ -6,7 +6,7 @@ from raftcore import quorum
 from raftcore.codec import encode_membership
 from raftcore.errors import InvariantViolation, NotLeader, ProposalRefused
 from raftcore.messages import AppendEntries, AppendEntriesResponse, HeartbeatResponse
-from raftcore.protocol import gathering, heartbeats, reads, snapshot_sending, transfer, witness
+from raftcore.protocol import batching, heartbeats, reads, snapshot_sending, transfer, witness
 from raftcore.state import LeaderState, Node
 from raftcore.state.log import ENTRY_OVERHEAD_BYTES, entry_size
 from raftcore.state.progress import Progress, ProgressState
@@ -75,7 +75,7 @@ def replicate(node: Node) -> None:
         progress.round(through, node.now_ms, node.config)
         if progress.next_index < node.log.first_index:
             snapshot_sending.send(node, leader_state, member, progress, through=through)
-        elif gathering.holds_back(node, leader_state, progress):
+        elif batching.holds_back(node, leader_state, progress):
             due.append(progress.gather_until_ms)
             if not progress.came_late:
                 _send_entries(node, member, progress, through, progress.commit_sent)
@@ -175,7 +175,7 @@ def _send_updates(
     elif progress.needs_commit_index(committed):
         _send(node, member, progress, (), committed)
     if (progress.next_index, progress.commit_sent) != before:
-        gathering.begin(node, progress)
+        batching.begin(node, progress)
 
 
 def _send_entries(

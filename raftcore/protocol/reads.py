@@ -16,7 +16,7 @@ from __future__ import annotations
 from raftcore import quorum
 from raftcore.effects import ReadRefusal
 from raftcore.messages import ReadIndex, ReadIndexResponse
-from raftcore.protocol import gathering
+from raftcore.protocol import batching
 from raftcore.state import LeaderState, Node
 from raftcore.state.reads import ConfirmedReads, ReadIndexRequest, ReadRound
 from raftcore.types import NodeId
@@ -50,7 +50,7 @@ def on_read_index(node: Node, message: ReadIndex) -> None:
         return
     _end_earlier_terms(node)
     node.reads.forwarded[message.follower] = message.request
-    gathering.hurry(node, message.follower)
+    batching.hurry(node, message.follower)
 
 
 def on_read_index_response(node: Node, message: ReadIndexResponse) -> None:

@@ -48,7 +48,7 @@ class LeaderState:
     """The number and sending time of each recent periodic heartbeat."""
     sessions: int = 0
     gathered_due_ms: int | None = None
-    """The time at which the leader must send the messages that `protocol.gathering` has delayed."""
+    """The time at which the leader must send the messages that `protocol.batching` has delayed."""
     transfer: Transfer | None = None
     offered_ms: int = 0
     """The time at which this leader last offered leadership to a voter of higher priority.

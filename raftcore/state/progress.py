@@ -79,7 +79,7 @@ class Progress:
         committed.
         """
         self.gather_until_ms = 0
-        """The end of the follower's current batching interval (see `protocol.gathering`)."""
+        """The end of the follower's current batching interval (see `protocol.batching`)."""
         self.hurry_until_ms = 0
         self.answered_sequence = 0
         """The number of the newest heartbeat that the follower has answered."""

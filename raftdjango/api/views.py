@@ -31,10 +31,10 @@ from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRende
 from raftdjango.consistency import local
 from raftdjango.node.bootstrap.decisions import PeerRefused
 from raftdjango.node.http.served import REQUEST_KEY, Switching
+from raftdjango.node.members.versions import versions
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.transport.calls import CONTENT_TYPE, PROTOCOL
 from raftdjango.node.transport.signing import RESPONSE_HEADER, SCHEME, StaleBoot
-from raftdjango.node.versions import versions
 from raftdjango.wire.peer_pb2 import Batch, Join
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ class SignedView(EndpointView):
             # refusal that is unsigned.
             self.envelope = verify(http_request, group.transport)
             if members_only:
-                group.transport.forming.admit(self.envelope.sender)
+                group.transport.roster.admit(self.envelope.sender)
 
         self.server.on_loop(admit)
         try:
@@ -184,7 +184,7 @@ class StreamView(SignedView):
         batch = self.verified_batch(request, served, members_only=False)
         envelope = self.envelope
         assert envelope is not None
-        self.server.on_loop(lambda: transport.meet(envelope.sender, batch))
+        self.server.on_loop(lambda: transport.admit_stream(envelope.sender, batch))
         if request.headers.get("Upgrade") != PROTOCOL:
             detail = "Something between the nodes has taken the header 'Upgrade' away."
             raise RequestRefused(HTTPStatus.UPGRADE_REQUIRED, "no_stream", detail)

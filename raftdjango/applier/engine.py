@@ -44,7 +44,7 @@ from raftdjango.entries import (
 from raftdjango.sql.pinning import Pinning
 from raftdjango.sql.virtual_tables import rebuild_indexes
 from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import AppliedState, create_tables, has_tables
+from raftdjango.system_tables.schema import AppliedState, create_tables, has_system_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -64,7 +64,7 @@ class Applier:
         connection: sqlite3.Connection,
         *,
         waiting: Callable[[int], AbstractContextManager[object]] = nullcontext,
-        patience_s: float = LOCK_TIMEOUT_S,
+        lock_timeout_s: float = LOCK_TIMEOUT_S,
         after_write_set: Callable[[WriteSet], None] | None = None,
     ) -> None:
         """Take over a connection from `open_database()`.
@@ -83,7 +83,7 @@ class Applier:
             after_command=self._note_command,
         )
         self._file_check = DatabaseFileCheck(connection)
-        self._lock = SqliteWriteLock(self._cursor, waiting=waiting, timeout_s=patience_s)
+        self._lock = SqliteWriteLock(self._cursor, waiting=waiting, timeout_s=lock_timeout_s)
         self._checkpoints = Checkpoints(connection)
         self._state = AppliedState()
         self._foreign_keys_on: bool | None = None
@@ -105,7 +105,7 @@ class Applier:
 
     def prepare(self) -> None:
         """Create the system tables if they are missing, and read the applied state from them."""
-        if not has_tables(self._connection):
+        if not has_system_tables(self._connection):
             self._switch_foreign_keys(on=False)
             self._lock.begin()
             create_tables(self._connection)

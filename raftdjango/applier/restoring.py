@@ -16,12 +16,12 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import open_database
+from raftdjango.applier.digests import user_tables
 from raftdjango.applier.errors import Locked
 from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
-from raftdjango.sql.digests import user_tables
 from raftdjango.sql.schema import objects
 from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import TABLES, own_tables
+from raftdjango.system_tables.schema import TABLES, existing_system_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -87,7 +87,7 @@ def _copy_own_tables(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
     for each in objects(live):
         if each.table in TABLES and each.sql:
             new.execute(each.sql)
-    for name in own_tables(live):
+    for name in existing_system_tables(live):
         rows = live.execute(f"SELECT * FROM main.{name}")
         marks = ", ".join("?" * len(rows.description))
         new.executemany(f"INSERT INTO main.{name} VALUES ({marks})", rows)

@@ -37,7 +37,12 @@ from raftdjango.entries import (
 )
 from raftdjango.system_tables.changes import Changes
 from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import AppliedState, read_state, strangers, write_state
+from raftdjango.system_tables.schema import (
+    AppliedState,
+    read_state,
+    reserved_names_in_use,
+    write_state,
+)
 
 if TYPE_CHECKING:
     import sqlite3
@@ -219,7 +224,7 @@ class StateMachine:
                 verdict = self._executor.execute(write_set)
             if has_statements:
                 # The authorizer does not see the new name of a renamed table.
-                if reserved := strangers(self._connection):
+                if reserved := reserved_names_in_use(self._connection):
                     raise operational_error(f"the name {reserved[0]} is reserved")
                 key_leases.sync_with_tables(
                     self._cursor, self.schema, self._executor.changed_tables

@@ -24,7 +24,7 @@ from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler
 from kombu.exceptions import OperationalError
 
-from raftdjango.celery.entries import DueEntry
+from raftdjango.celery.due_times import DueEntry
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message, deliver
 from raftdjango.conf import replicated_aliases

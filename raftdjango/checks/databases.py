@@ -55,7 +55,7 @@ def _check_files() -> Iterator[CheckMessage]:
         else:
             seen[path] = alias
             # These are only warnings, because the checks may run on a machine that is no node.
-            missing = conf.missing_folder(alias, Path(path))
+            missing = conf.database_folder_problem(alias, Path(path))
             if missing and first_inaccessible(Path(path)):
                 yield warning("W022", missing, ONLY_AT_RUN_TIME)
             elif missing:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 from raftdjango.entries.immutable import immutable
 
 if TYPE_CHECKING:
-    from raftdjango.client.uncertain import Uncertain
     from raftdjango.entries import Verdict
+    from raftdjango.wire.commit_token import CommitToken
     from raftdjango.wire.worker_pb2 import LockRequest, LockState
 
 INTERRUPTED = (
@@ -82,7 +82,7 @@ class NodeClient(Protocol):
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """Release the locks of a transaction whose proposal has not released them."""
 
-    def resolve(self, uncertain: Uncertain, *, timeout_s: float) -> bool | None:
+    def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:
         """Find out whether a proposal from any node was applied: see `CommitUncertain.resolve`."""
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.system_tables.schema import foreign_tables, read_state, stored_outcome
+from raftdjango.system_tables.schema import project_tables_and_views, read_state, stored_outcome
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -45,7 +45,7 @@ def not_adopted(path: Path) -> str:
         return ""
     with closing(connect_read_only(path)) as connection:
         state = read_state(connection)
-        tables = foreign_tables(connection)
+        tables = project_tables_and_views(connection)
     if not tables or (state is not None and state.applied_index):
         return ""
     shown = ", ".join(sorted(tables)[:5]) + (", ..." if len(tables) > 5 else "")

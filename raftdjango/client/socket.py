@@ -21,7 +21,6 @@ from raftdjango.client.interface import INTERRUPTED, LockedOut, Outcome
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, other_user
 from raftdjango.client.stream import ConnectionLost, Stream
-from raftdjango.client.uncertain import Uncertain
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import VerdictKind, decode_command, decode_verdict
 from raftdjango.exceptions import (
@@ -31,6 +30,7 @@ from raftdjango.exceptions import (
 )
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
 from raftdjango.wire import worker_pb2
+from raftdjango.wire.commit_token import CommitToken
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -150,18 +150,18 @@ class SocketClient:
     def lock(self, take: worker_pb2.LockRequest, *, timeout_s: float) -> worker_pb2.LockState:
         """See `NodeClient.lock`."""
         self._tokens.add(take.proposal_id)
-        return self._ask_read(worker_pb2.Request(take_turn=take), timeout_s).turn
+        return self._ask_read(worker_pb2.Request(lock=take), timeout_s).lock_state
 
     def keep(self, token: bytes) -> worker_pb2.LockState:
         """See `NodeClient.keep`."""
         request = worker_pb2.Request()
-        request.keep_turn.proposal_id = token
-        return self._ask_read(request, ANSWER_GRACE_S).turn
+        request.keep_lock.proposal_id = token
+        return self._ask_read(request, ANSWER_GRACE_S).lock_state
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """See `NodeClient.unlock`."""
         request = worker_pb2.Request()
-        request.end_turn.proposal_id, request.end_turn.keep_rows = token, keep_rows
+        request.unlock.proposal_id, request.unlock.keep_rows = token, keep_rows
         if self._stream is not None:  # Else they have ended with the connection.
             with suppress(OperationalError):
                 self._ask_read(request, UNLOCK_S)
@@ -244,7 +244,7 @@ class SocketClient:
                 request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
                 sent = True
                 # The node answers an optional lock request promptly, even if it must wait.
-                answer_by = time.monotonic() if request.take_turn.optional else deadline
+                answer_by = time.monotonic() if request.lock.optional else deadline
                 answer = self._ask(stream, request, answer_by + ANSWER_GRACE_S)
                 if answer.WhichOneof("body") != "refusal":
                     return answer
@@ -347,14 +347,14 @@ class SocketClient:
         state = local_state(self._database)
         cluster_id = (state.cluster_id if state else None) or b""
         expires_at_ms = decode_command(command).expires_at_ms
-        uncertain = Uncertain(self._alias, proposal_id, expires_at_ms, cluster_id)
+        uncertain = CommitToken(self._alias, proposal_id, expires_at_ms, cluster_id)
         return CommitUncertain(
             f"The write may or may not have been made: {unknown}",
             str(uncertain),
             resolver=lambda timeout_s: self.resolve(uncertain, timeout_s=timeout_s),
         )
 
-    def resolve(self, uncertain: Uncertain, *, timeout_s: float) -> bool | None:
+    def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:
         """See `NodeClient.resolve`."""
         deadline = time.monotonic() + timeout_s
         while (left := deadline - time.monotonic()) > 0:

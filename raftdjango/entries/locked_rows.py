@@ -58,25 +58,25 @@ class Wanted(Enum):
     """Lock only the rows that are free."""
 
 
-Place = tuple[str, tuple[str, ...], bytes]
+PackedRowName = tuple[str, tuple[str, ...], bytes]
 """A `LockedRow` in the form that the leader compares, with its values packed by `pack_row()`."""
 
 
-def place_of(row: LockedRow) -> Place:
+def pack_row_name(row: LockedRow) -> PackedRowName:
     """Pack the values of a row to lock."""
     return row.table, row.columns, pack_row(row.values)
 
 
 def encode_locked_rows(rows: Iterable[LockedRow]) -> bytes:
     """Encode rows as MessagePack, grouping neighbours that have the same table and columns."""
-    groups = groupby(map(place_of, rows), key=itemgetter(0, 1))
+    groups = groupby(map(pack_row_name, rows), key=itemgetter(0, 1))
     packed: bytes = msgpack.packb([[*by, [name[2] for name in names]] for by, names in groups])
     return packed
 
 
-def decode_locked_rows(data: bytes) -> list[Place]:
+def decode_locked_rows(data: bytes) -> list[PackedRowName]:
     """Decode the result of `encode_locked_rows()`, in order, or raise `MalformedCommand`."""
-    names: list[Place] = []
+    names: list[PackedRowName] = []
     try:
         for table, columns, values in msgpack.unpackb(data, use_list=False, max_map_len=0):
             if set(map(type, (table, *columns))) != {str} or set(map(type, values)) != {bytes}:
@@ -109,7 +109,7 @@ def is_write(command: bytes) -> bool:
 
 def written(
     command: bytes, locked: Mapping[str, Collection[tuple[str, ...]]]
-) -> list[Place] | None:
+) -> list[PackedRowName] | None:
     """Return the names of the rows that a command writes, in the tables that have row locks.
 
     `locked` maps each such table to the tuples of columns by which its rows are locked. Return None
@@ -123,7 +123,7 @@ def written(
         tables = [_LockedTable(table, locked.get(table.name, ())) for table in write_set.tables]
         if not any(table.locked for table in tables):
             return []
-        names: list[Place] = []
+        names: list[PackedRowName] = []
         for operation in write_set.operations:
             if operation.kind != STATEMENT and (table := tables[operation.table]).locked:
                 if operation.kind == CHANGE_WHERE:
@@ -149,7 +149,7 @@ class _LockedTable:
                 if at.keys() >= set(columns)
             ]
 
-    def add_written(self, operation: pb.Operation, names: list[Place]) -> None:
+    def add_written(self, operation: pb.Operation, names: list[PackedRowName]) -> None:
         kind, new = operation.kind, operation.new
         if not new and kind in READS:
             return

@@ -99,7 +99,7 @@ def check_socket_path(path: Path) -> None:
     size = len(os.fsencode(path))
     if size > SOCKET_PATH_BYTES_MAX:
         raise StartRefused(
-            f"The local channel's socket would be {path}, which is {size} bytes long; the system "
+            f"The worker socket would be {path}, which is {size} bytes long; the system "
             f"allows {SOCKET_PATH_BYTES_MAX}. Set RAFTDJANGO['DATA_DIR'] to a shorter path."
         )
 

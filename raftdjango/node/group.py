@@ -33,18 +33,18 @@ from raftdjango.node.peer_inbox import PeerInbox
 from raftdjango.node.proposals.pending import SWEEP_S, NodeRefusal, Reason
 from raftdjango.node.proposals.write_path import WritePath
 from raftdjango.node.raft.applier_runner import ApplierRunner
-from raftdjango.node.raft.compaction import Compaction
+from raftdjango.node.raft.compaction import LogCompactor
 from raftdjango.node.raft.leader_facts import LeaderFacts
 from raftdjango.node.raft.leadership_transfer import LeadershipTransfer, until
 from raftdjango.node.raft.log_writer import LogWriter
-from raftdjango.node.raft.loop import Consensus, monotonic_ms
+from raftdjango.node.raft.loop import RaftLoop, monotonic_ms
 from raftdjango.node.raft.reads import BarrierReads, IndexReads
 from raftdjango.node.snapshots.send import SnapshotSender
-from raftdjango.node.snapshots.uploaded import GivenFiles
+from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.node.startup_checks import sync_database
 from raftdjango.node.state import GroupState
 from raftdjango.node.verify.compare import Verifier
-from raftdjango.node.worker_socket.server import Channel
+from raftdjango.node.worker_socket.server import WorkerSocket
 from raftdjango.node.worker_socket.sessions import WorkerSession
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from raftcore.effects import Persist
     from raftdjango.node.raft.applier_runner import AppliedBatch
     from raftdjango.node.startup import OpenedGroup
-    from raftdjango.node.transport.port import PeerItem, PeerTransport, Receiver
+    from raftdjango.node.transport.interface import PeerItem, PeerTransport, Receiver
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -87,7 +87,7 @@ class Group:
         `reopen(index_min)` replaces this group with a new one: see `RaftNode._reopen`.
         """
         self.opened = opened
-        self.forming = opened.forming
+        self.roster = opened.roster
         self.state = GroupState(
             opened.name,
             opened.node_id,
@@ -116,13 +116,13 @@ class Group:
         opened, state = self.opened, self.state
         self.faults = FaultHandler(
             state,
-            self.forming,
+            self.roster,
             data_dir=opened.settings.data_dir,
             database=opened.database,
             command_bytes_max=opened.settings.transaction_bytes_max,
             refuse_requests=self._refuse_requests,
             hand_over=lambda: self.leadership.begin_handover(),
-            stop_core=lambda: self.consensus.stop(),
+            stop_core=lambda: self.raft_loop.stop(),
             step_down=lambda: self._on_role(RoleChanged(Role.FOLLOWER, state.term, None)),
             fetch_snapshot=self.fetch_snapshot,
             fail_node=self._fail_node,
@@ -130,7 +130,7 @@ class Group:
         self.log = LogWriter(
             opened.store,
             self._loop,
-            on_persisted=lambda ticket: self.consensus.persisted(ticket),
+            on_persisted=lambda ticket: self.raft_loop.persisted(ticket),
             on_failure=self.faults.on_log_failure,
             name=f"raft-log-{state.name}",
             now=state.now,
@@ -144,7 +144,7 @@ class Group:
             name=f"raft-apply-{state.name}",
             now=state.now,
         )
-        self.consensus: Consensus = Consensus(
+        self.raft_loop: RaftLoop = RaftLoop(
             opened.core,
             self._loop,
             persist=self._persist,
@@ -152,17 +152,17 @@ class Group:
             flush=lambda: self.transport.flush(),
             apply=self.applier.put,
             compact=lambda effect: self.compaction.carry_out(effect),
-            on_lacking=lambda effect: self._facts.on_snapshot_needed(effect),
+            on_snapshot_needed=lambda effect: self._facts.on_snapshot_needed(effect),
             on_role=self._on_role,
             on_reads=lambda outcomes: self.reads.on_outcomes(outcomes),
             on_failure=self.faults.on_core_failure,
         )
-        self.group_commit = self.consensus.group_commit
-        self.compaction: Compaction = Compaction(
+        self.group_commit = self.raft_loop.group_commit
+        self.compaction: LogCompactor = LogCompactor(
             opened.core,
             opened.store,
             sync_database=partial(sync_database, opened.database),
-            touch=self.consensus.touch,
+            touch=self.raft_loop.touch,
             on_failure=self.faults.on_log_failure,
         )
 
@@ -170,7 +170,7 @@ class Group:
         state, settings = self.state, self.opened.settings
         self._writes = WritePath(
             state,
-            self.consensus,
+            self.raft_loop,
             send=self._send,
             queue=self._queue,
             overloaded=self._is_overloaded,
@@ -183,24 +183,24 @@ class Group:
         self.reads: IndexReads = IndexReads(
             state,
             BarrierReads(self.proposals, cluster_time_ms=state.cluster_time_ms, now=state.now),
-            read_index=self.consensus.read_index,
+            read_index=self.raft_loop.read_index,
             held_up=self._held_up,
         )
         self.leadership: LeadershipTransfer = LeadershipTransfer(
-            state, self.consensus, self.proposals, self.locks
+            state, self.raft_loop, self.proposals, self.locks
         )
 
     def _build_members(self) -> None:
         opened, state = self.opened, self.state
-        self.formation = BootstrapDriver(self.forming, self.proposals, on_formed=self._on_formed)
-        self.formation.load(
+        self.bootstrap = BootstrapDriver(self.roster, self.proposals, on_formed=self._on_formed)
+        self.bootstrap.load(
             opened.state.cluster_id or b"", opened.members, opened.store, state.applied_index
         )
         self._leader_facts = LeaderFacts()
         self._levels = Levels(state, self.proposals)
         self.membership = MembershipChanges(
             state,
-            self.forming,
+            self.roster,
             self.proposals,
             self._leader_facts,
             send=self._send,
@@ -209,7 +209,7 @@ class Group:
         )
         self._facts: FactsExchange = FactsExchange(
             state,
-            self.consensus,
+            self.raft_loop,
             leader_facts=self._leader_facts,
             compaction=self.compaction,
             membership=self.membership,
@@ -221,7 +221,7 @@ class Group:
 
     def _build_snapshots(self) -> None:
         opened = self.opened
-        self.uploads = GivenFiles(opened.group_dir / "given", opened.database)
+        self.uploads = UploadedFiles(opened.group_dir / "given", opened.database)
         opened.applier.find_file = self.uploads.find
         self.snapshots = SnapshotSender(opened.database, opened.group_dir, opened.core)
         self.verifier = Verifier(
@@ -236,7 +236,7 @@ class Group:
     def _build_health(self) -> None:
         self.readiness = Readiness(
             self.state,
-            forming=self.forming,
+            roster=self.roster,
             leader_facts=self._leader_facts,
             log=self.log,
             reads=self.reads,
@@ -246,7 +246,7 @@ class Group:
         )
         self._report = StatusReport(
             state=self.state,
-            forming=self.forming,
+            roster=self.roster,
             leader_facts=self._leader_facts,
             store=self.opened.store,
             log=self.log,
@@ -263,7 +263,7 @@ class Group:
         self.copies = CopyRequests(self.uploads, self.verifier, self.snapshots)
         inbox = PeerInbox(
             state,
-            self.consensus,
+            self.raft_loop,
             self._writes,
             overloaded=self._is_overloaded,
             on_facts=self._facts.receive,
@@ -283,7 +283,7 @@ class Group:
             winners=self.applier.winners,
             status=self.status,
         )
-        self.channel = Channel(
+        self.worker_socket = WorkerSocket(
             settings.socket_path(state.name),
             command_bytes_max=settings.transaction_bytes_max,
             session=session,
@@ -297,8 +297,8 @@ class Group:
         self.log.start()
         self.applier.start()
         await self.transport.start()
-        await self.channel.start()
-        self.consensus.start()
+        await self.worker_socket.start()
+        self.raft_loop.start()
         self.verifier.start()
         self._check_free_space()
         self._tick()
@@ -329,8 +329,8 @@ class Group:
         self.state.stopping = True
         if self._ticker is not None:
             self._ticker.cancel()
-        self.consensus.stop()
-        await self.channel.stop()
+        self.raft_loop.stop()
+        await self.worker_socket.stop()
         if self._started:
             self._started = False
             await self.transport.stop()
@@ -367,33 +367,33 @@ class Group:
         if not self.state.disk_full:
             self.faults.on_log_disk_full()
         with suppress(OSError):  # Creating the socket needs space on that disk, too.
-            await self.channel.start()
+            await self.worker_socket.start()
         while not stop.is_set():
             await asyncio.sleep(POLL_S)
             if self.faults.has_space_to_reopen():
                 break
-        await self.channel.stop()
+        await self.worker_socket.stop()
 
     # -- events of the core, the applier and the peers -----------------------------------------
 
     def _persist(self, effect: Persist) -> None:
-        self.formation.on_persist(effect.entries)
+        self.bootstrap.on_persist(effect.entries)
         self.log.put(effect)
 
     def _on_applied(self, batch: AppliedBatch) -> None:
         state = self.state
         state.applied_index = batch.last_index
         if batch.members:
-            self.formation.on_members(batch.cluster_id, batch.members, batch.last_index)
+            self.bootstrap.on_members(batch.cluster_id, batch.members, batch.last_index)
             self.transport.on_members()
-            if self.forming.evicted:
-                self._fail_node(self.forming.evicted)
+            if self.roster.evicted:
+                self._fail_node(self.roster.evicted)
         if batch.hand_over_to not in {"", state.node_id} and state.role is Role.LEADER:
             self.leadership.begin_handover(batch.hand_over_to)
         self._writes.on_applied(batch)
         state.level = batch.level
         self.locks.on_applied()
-        self.consensus.applied(batch.last_index)
+        self.raft_loop.applied(batch.last_index)
 
     def _on_role(self, change: RoleChanged) -> None:
         state = self.state
@@ -403,7 +403,7 @@ class Group:
         state.role_since_ms = monotonic_ms()
         logger.log(
             # A machine that waits to be let in hears from a leader now and then, which is no news.
-            logging.DEBUG if self.forming.is_left_out else logging.INFO,
+            logging.DEBUG if self.roster.is_left_out else logging.INFO,
             "Group %s: %s in term %d, leader: %s",
             state.name,
             change.role.name.lower().replace("_", "-"),
@@ -426,7 +426,7 @@ class Group:
         # leader is a member that is still catching up.
         was_member = self.opened.identity.cluster_id and self.state.leader is None
         if was_member and peer_applied_index >= self.state.applied_index:
-            self._fail_node(self.forming.removed)
+            self._fail_node(self.roster.removed)
 
     # -- the timer -----------------------------------------------------------------------------
 
@@ -446,24 +446,24 @@ class Group:
 
     def _advance_bootstrap(self) -> None:
         state = self.state
-        if state.role is Role.LEADER and not self.formation.is_complete and not state.stopping:
-            self.formation.lead()
+        if state.role is Role.LEADER and not self.bootstrap.is_complete and not state.stopping:
+            self.bootstrap.lead()
 
     def _housekeeping(self) -> None:
         state = self.state
         status = state.core.status(monotonic_ms())
         self._facts.send(status)
-        if state.role is Role.LEADER and self.formation.is_complete and not state.stopping:
+        if state.role is Role.LEADER and self.bootstrap.is_complete and not state.stopping:
             self._levels.lead([each.id for each in status.members if each.id != state.node_id])
             self.membership.lead(status)
-            self.consensus.touch()
+            self.raft_loop.touch()
         self.membership.announce_address()
-        if self.forming.is_left_out:
+        if self.roster.is_left_out:
             # A machine that waits to replace a removed member gets the messages for that member,
             # so it must not believe its core that it was removed itself.
             self._reopen(0)
         elif state.core.removed:
-            self._fail_node(self.forming.removed)
+            self._fail_node(self.roster.removed)
         if state.level >= COMPACTION_LEVEL:
             self.compaction.look()
         self.uploads.sweep(self.opened.applier.state.time_ms)
@@ -511,7 +511,7 @@ class Group:
             "reads": len(self.reads),
             "log_bytes": self.log.pending_bytes,
             "apply_bytes": self.applier.pending_bytes,
-            "connections": len(self.channel),
+            "connections": len(self.worker_socket),
         }
 
     def _refuse_requests(self, refusal: NodeRefusal) -> None:

@@ -20,13 +20,13 @@ APPLY_BATCH_ENTRIES_MAX = 512
 """The most entries in one call of the applier, which holds SQLite's write lock for that time."""
 APPLY_BATCH_BYTES_MAX = 4 * 1024 * 1024
 
-CHANNEL_CONNECTIONS_MAX = 2048
+WORKER_CONNECTIONS_MAX = 2048
 """The most connections to one group's worker socket."""
-CHANNEL_FRAME_OVERHEAD = 64 * 1024
+WORKER_FRAME_OVERHEAD = 64 * 1024
 """The bytes that a frame may have in addition to a command of the largest size."""
-CHANNEL_INPUT_BYTES_MAX = 256 * 1024 * 1024
+WORKER_INPUT_BYTES_MAX = 256 * 1024 * 1024
 """The most bytes of incomplete frames on all connections. One large frame always fits."""
-CHANNEL_REQUESTS_MAX = 256
+WORKER_REQUESTS_MAX = 256
 """The most unanswered requests on one connection."""
 
 REFRESHES_MAX = 8192
@@ -44,7 +44,7 @@ stop waits for pending proposals.
 DISK_STALL_S = 5.0
 """A node is not ready while a write to its log has been running for longer than this."""
 
-LOG_GOES_BYTES = 32 * 1024 * 1024
+LOG_COMPACT_BYTES = 32 * 1024 * 1024
 """The log is compacted when this many of its bytes are no longer needed."""
 LOG_HELD_UP_BYTES = 64 * 1024 * 1024
 """When this many bytes are kept only for a lagging member, the status names that member."""
@@ -60,22 +60,22 @@ COPY_PIECE_BYTES = 1024 * 1024
 COPY_IDLE_S = 60.0
 """A snapshot or an unfinished upload is dropped after this long without a request."""
 
-LOG_HERE_ENTRIES_MAX = 64
+LOG_INLINE_ENTRIES_MAX = 64
 """The most entries in a batch that the event loop writes itself. The log thread writes others."""
-LOG_HERE_BYTES_MAX = 64 * 1024
-LOG_HERE_S = 0.002
+LOG_INLINE_BYTES_MAX = 64 * 1024
+LOG_INLINE_S = 0.002
 """The event loop writes batches itself only while they take less than this on average."""
-APPLY_HERE_ENTRIES_MAX = 64
+APPLY_INLINE_ENTRIES_MAX = 64
 """The most entries in a batch that the event loop applies itself."""
-APPLY_HERE_BYTES_MAX = 32 * 1024
+APPLY_INLINE_BYTES_MAX = 32 * 1024
 """The most bytes in such a batch. The applier also declines batches with long rows or with more
 than a few dozen rows, so that the event loop is blocked for a few milliseconds at most.
 """
-APPLY_HERE_S = 0.005
+APPLY_INLINE_S = 0.005
 """The event loop applies batches itself only while they take less than this on average. It is above
-`LOG_HERE_S` because applying is mostly CPU work, which a thread would not finish sooner.
+`LOG_INLINE_S` because applying is mostly CPU work, which a thread would not finish sooner.
 """
-APPLY_HERE_IN_A_ROW = 64
+APPLY_INLINE_IN_A_ROW = 64
 """The applier thread gets a batch after this many, so that it can checkpoint SQLite's write-ahead
 log when that is due.
 """

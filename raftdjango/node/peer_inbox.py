@@ -6,16 +6,16 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcore.messages import AppendEntries, Message
-from raftdjango.node.transport.port import Forward
+from raftdjango.node.transport.interface import Forward
 from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftdjango.node.proposals.write_path import WritePath
-    from raftdjango.node.raft.loop import Consensus
+    from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.state import GroupState
-    from raftdjango.node.transport.port import PeerItem
+    from raftdjango.node.transport.interface import PeerItem
 
 
 class PeerInbox:
@@ -24,7 +24,7 @@ class PeerInbox:
     def __init__(
         self,
         state: GroupState,
-        consensus: Consensus,
+        raft_loop: RaftLoop,
         writes: WritePath,
         *,
         overloaded: Callable[[], bool],
@@ -32,7 +32,7 @@ class PeerInbox:
         on_not_member: Callable[[int], None],
     ) -> None:
         self._state = state
-        self._consensus = consensus
+        self._raft_loop = raft_loop
         self._proposals = writes.proposals
         self._forwards = writes.forwards
         self._locks = writes.locks
@@ -42,21 +42,21 @@ class PeerInbox:
 
     def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
         """Handle the items that a peer has sent, in their order."""
-        consensus = self._consensus
+        raft_loop = self._raft_loop
         for item in items:
             if isinstance(item, Message):
                 # A follower that cannot keep up drops entries: the leader sends them again.
                 if not (type(item) is AppendEntries and item.entries and self._overloaded()):
-                    consensus.receive(item)
+                    raft_loop.receive(item)
             elif isinstance(item, Forward):
                 append = partial(self._on_forward, sender, item)
                 has_write_lock = item.proposal_id == self._locks.keeper.holder
-                consensus.group_commit.add(append, len(item.command), at_once=has_write_lock)
+                raft_loop.group_commit.add(append, len(item.command), at_once=has_write_lock)
             elif isinstance(item, ForwardAnswer):
                 self._proposals.on_forward_answer(item)
             elif isinstance(item, LockMessage):
-                consensus.hurry(sender)
-                self._locks.on_turn(sender, item)
+                raft_loop.hurry(sender)
+                self._locks.on_lock_message(sender, item)
             elif isinstance(item, MemberFacts):
                 self._on_facts(sender, item)
 
@@ -73,7 +73,7 @@ class PeerInbox:
 
     def on_gone(self, peer: str) -> None:
         """Tell the core and the locks that no connection to this peer is left."""
-        self._consensus.peer_gone(peer)
+        self._raft_loop.peer_gone(peer)
         self._locks.keeper.forget_node(peer)
 
     def on_no_member(self, applied_index: int) -> None:
@@ -81,5 +81,5 @@ class PeerInbox:
         self._on_not_member(applied_index)
 
     def _on_forward(self, sender: str, item: Forward) -> None:
-        self._consensus.hurry(sender)
+        self._raft_loop.hurry(sender)
         self._forwards.receive(sender, item)

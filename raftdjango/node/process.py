@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, cast
 from raftdjango.applier import Locked, open_database
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
-from raftdjango.node.free_space import is_full, is_writable
 from raftdjango.node.group import Group
+from raftdjango.node.health.free_space import is_full, is_writable
 from raftdjango.node.http.server import HttpServer
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.leadership_transfer import balance_leaders
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
     from raftdjango.node.http.served import ServedNode
     from raftdjango.node.startup import OpenedGroup
-    from raftdjango.node.transport.port import PeerTransport, Receiver
+    from raftdjango.node.transport.interface import PeerTransport, Receiver
 
 BALANCE_S = 5.0
 """How often this node checks whether it leads more than its share of the groups."""
@@ -202,7 +202,7 @@ class RaftNode:
                     old.opened.database,
                     index_min=index_min,
                     join=join,
-                    members=old.forming.members.values(),
+                    members=old.roster.members.values(),
                 )
                 if not await self._fetch(snapshot):
                     return
@@ -257,7 +257,7 @@ class RaftNode:
             self.settings,
             opened.name,
             self.settings.node_id,
-            forming=opened.forming,
+            roster=opened.roster,
             receiver=receiver,
         )
 

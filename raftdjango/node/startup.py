@@ -18,13 +18,12 @@ from raftcore.errors import InvariantViolation
 from raftcore.storage.errors import StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
-from raftdjango.node.bootstrap.decisions import Forming
+from raftdjango.node.bootstrap.decisions import Roster
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.startup_checks import check_rights
 from raftdjango.node.startup_checks import check_state, save_stop_index
 
 if TYPE_CHECKING:
@@ -56,7 +55,7 @@ class OpenedGroup:
     connection: sqlite3.Connection
     applier: Applier
     core: RaftCore
-    forming: Forming
+    roster: Roster
     state: AppliedState
     """The state of the database when it was opened. `applier.state` is the present one."""
     members: tuple[MemberRow, ...] = field(default=())
@@ -116,7 +115,7 @@ def _open_with_log(
     try:
         connection = open_database(database)
         waiting = partial(applier_waits, group_dir)
-        applier = Applier(connection, waiting=waiting, patience_s=APPLIER_LOCK_TIMEOUT_S)
+        applier = Applier(connection, waiting=waiting, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
         applier.prepare()
     except (sqlite3.Error, EnvironmentFault) as error:
         raise StartRefused(f"Database file {database} cannot be used: {error}") from error
@@ -142,7 +141,7 @@ def _open_with_log(
             applier=applier,
             node_id=node_id,
             core=_make_core(settings, node_id, store, applier.state.applied_index),
-            forming=Forming(
+            roster=Roster(
                 name,
                 settings.node_id,
                 settings.nodes,

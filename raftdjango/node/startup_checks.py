@@ -17,7 +17,6 @@ from raftdjango.file_permissions import first_inaccessible, this_user, why_inacc
 from raftdjango.node.data_dir import check_socket_path, sync_folder
 from raftdjango.node.errors import DatabaseIncomplete, StartRefused
 from raftdjango.node.http.address import check_address
-from raftdjango.node.members.table import read_members
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

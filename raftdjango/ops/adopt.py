@@ -16,16 +16,16 @@ from django.utils.translation import gettext
 from raftdjango.applier import copy_database, open_database, remove_database
 from raftdjango.applier.restoring import match_pages
 from raftdjango.backends.sqlite3.capture.project_triggers import replicable
-from raftdjango.backends.sqlite3.capture.tables import read_spec
+from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
-from raftdjango.node.snapshots.uploaded import no_room
+from raftdjango.node.snapshots.uploaded import space_problem
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.plain_sqlite import find_damage, make_ordinary, rewrite_triggers
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
-from raftdjango.system_tables.schema import PREFIX, STATE, strangers
+from raftdjango.system_tables.schema import PREFIX, STATE, reserved_names_in_use
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -46,7 +46,7 @@ def prepare_file(
     Raise `CommandRefused`, with all obstacles at once, if the database cannot be replicated.
     """
     _check_header(source)
-    if why := no_room(path.parent, database_path(alias), source.stat().st_size):
+    if why := space_problem(path.parent, database_path(alias), source.stat().st_size):
         raise CommandRefused(
             gettext("There is not enough free space to prepare the file: %(why)s.") % {"why": why}
         )
@@ -134,7 +134,7 @@ def _obstacles(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[s
         yield gettext(
             "its texts are in %(encoding)s: write them anew with sqlite3 FILE .dump | sqlite3 NEW"
         ) % {"encoding": encoding}
-    for name in strangers(copy):
+    for name in reserved_names_in_use(copy):
         yield gettext("the name %(name)s begins with %(prefix)s: rename it") % {
             "name": name,
             "prefix": PREFIX,

@@ -13,7 +13,7 @@ from django.utils.translation import gettext
 from raftdjango.applier import copy_database, open_database, remove_database
 from raftdjango.client.local_database import local_state
 from raftdjango.node.data_dir import sync_folder
-from raftdjango.node.free_space import shortage
+from raftdjango.node.health.free_space import shortage
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.plain_sqlite import find_damage, make_ordinary
 from raftdjango.ops.status import Unreachable, get_status

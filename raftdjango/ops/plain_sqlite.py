@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import has_table, objects
-from raftdjango.system_tables.schema import KEY, TABLES, has_tables
+from raftdjango.system_tables.schema import KEY, TABLES, has_system_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def make_ordinary(connection: sqlite3.Connection) -> None:
     """Turn a copy of a cluster's database into the database that stock Django would have made."""
-    if not has_tables(connection):
+    if not has_system_tables(connection):
         return
     connection.execute("BEGIN IMMEDIATE")
     _raise_sequences(connection)

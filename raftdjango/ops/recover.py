@@ -36,7 +36,7 @@ from raftdjango.node.data_dir import (
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.applier_runner import apply_log
-from raftdjango.node.snapshots.uploaded import GivenFiles
+from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
 
@@ -211,7 +211,7 @@ def _apply_whole_log(group_dir: Path, database: Path) -> None:
     with closing(_open_log(group_dir / "log")) as log, closing(open_database(database)) as live:
         applier = Applier(live)
         applier.prepare()
-        applier.find_file = GivenFiles(group_dir / "given", database).find
+        applier.find_file = UploadedFiles(group_dir / "given", database).find
         apply_log(applier, log, log.last_index)
 
 

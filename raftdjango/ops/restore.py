@@ -26,7 +26,7 @@ from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.snapshots.uploaded import keep
-from raftdjango.node.transport.copy_client import Lines
+from raftdjango.node.transport.copy_client import CopyClients
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
@@ -158,7 +158,7 @@ class FileUpload:
     """The upload of one file to several members at the same time."""
 
     def __init__(self, alias: str, path: Path, digest: bytes, until_ms: int) -> None:
-        self._lines = Lines(get_settings(), group_of(alias))
+        self._lines = CopyClients(get_settings(), group_of(alias))
         self._name = get_settings().node_id.encode()
         self._path = path
         self._digest = digest

@@ -6,7 +6,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.applier import open_database
-from raftdjango.sql.digests import user_tables
+from raftdjango.applier.digests import user_tables
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import read_table
 

@@ -8,7 +8,7 @@ from contextlib import closing
 from django.utils.translation import gettext
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.node.transport.copy_client import Lines
+from raftdjango.node.transport.copy_client import CopyClients
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.status import Unreachable, get_status
 from raftdjango.wire.peer_pb2 import CopyPart
@@ -21,7 +21,7 @@ def begin_resync(alias: str, *, timeout_s: float) -> None:
     settings = get_settings()
     get_status(alias, timeout_s=timeout_s)
     try:
-        with closing(Lines(settings, group_of(alias)).to(settings.node_id, [])) as line:
+        with closing(CopyClients(settings, group_of(alias)).to(settings.node_id, [])) as line:
             line.ask(CopyPart(resync=True))
     except OSError as error:
         raise CommandRefused(

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Compare
-from raftdjango.node.transport.copy_client import Lines
-from raftdjango.node.verify.compare import ask_digests, odd_tables
+from raftdjango.node.transport.copy_client import CopyClients
+from raftdjango.node.verify.compare import ask_digests, diverging_tables
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.status import get_status, wait_for_leader
@@ -42,7 +42,7 @@ def compare_members(alias: str, *, timeout_s: float) -> tuple[int, list[MemberCo
     """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)
     status = get_status(alias, timeout_s=timeout_s)
-    lines = Lines(get_settings(), group_of(alias))
+    lines = CopyClients(get_settings(), group_of(alias))
 
     def ask(member: dict[str, Any]) -> Digests | str:
         try:
@@ -65,6 +65,6 @@ def compare_members(alias: str, *, timeout_s: float) -> tuple[int, list[MemberCo
         ]
         # Without a majority any member may be the wrong one, so `suspect` reports them all.
         comparisons.append(
-            MemberComparison(member["id"], odd_tables(digests, others, suspect=True), "")
+            MemberComparison(member["id"], diverging_tables(digests, others, suspect=True), "")
         )
     return index, comparisons

@@ -88,7 +88,7 @@ def classify(sql: str) -> Kind:
 
 
 @lru_cache(maxsize=16)
-def begun_mode(sql: str) -> str | None:
+def begin_mode(sql: str) -> str | None:
     """Return the mode that a BEGIN names, "" if it names none, or None for another statement."""
     tokens = tokenize(sql)
     if _verb(tokens) != "BEGIN":

@@ -13,16 +13,15 @@ from __future__ import annotations
 
 import datetime as dt
 import random
-import re
 import sqlite3
 import uuid
 from contextlib import contextmanager
 from hashlib import blake2b
 from itertools import chain, pairwise
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
-from raftdjango.sql.values import _scratch_connection, evaluate
+from raftdjango.sql.values import evaluate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,12 +47,14 @@ _CURRENT = {
     "current_time": slice(11, 19),
 }
 
-DRAWN_FUNCTIONS = frozenset({*_TIME_ARGUMENTS, "random", "randomblob", "rand", "uuidv4", "uuidv7"})
+TIME_AND_RANDOM_FUNCTIONS = frozenset(
+    {*_TIME_ARGUMENTS, "random", "randomblob", "rand", "uuidv4", "uuidv7"}
+)
 """The functions that may read the clock or draw random numbers.
 
 The applier lets them do so only in a statement that has pins, and not while it applies rows.
 """
-PINNED_FUNCTIONS = DRAWN_FUNCTIONS | _CURRENT.keys()
+PINNED_FUNCTIONS = TIME_AND_RANDOM_FUNCTIONS | _CURRENT.keys()
 FORBIDDEN_FUNCTIONS = {
     "changes": "depends on what the connection did before",
     "last_insert_rowid": "depends on what the connection did before",
@@ -105,9 +106,6 @@ class _RandomBytes:
         )
         taken, self._buffer = self._buffer[:count], self._buffer[count:]
         return taken
-
-
-builtin = _scratch_connection
 
 
 class Pinning:

@@ -87,17 +87,17 @@ class AppliedState:
     level: int = 1
 
 
-def has_tables(connection: sqlite3.Connection) -> bool:
+def has_system_tables(connection: sqlite3.Connection) -> bool:
     """Return whether the system tables have been created."""
     return has_table(connection, STATE)
 
 
-def own_tables(connection: sqlite3.Connection) -> list[str]:
+def existing_system_tables(connection: sqlite3.Connection) -> list[str]:
     """Return the names of the system tables that exist."""
     return [name for name in TABLES if has_table(connection, name)]
 
 
-def strangers(connection: sqlite3.Connection) -> list[str]:
+def reserved_names_in_use(connection: sqlite3.Connection) -> list[str]:
     """Return the names of objects that use the reserved prefix but are not raftdjango's."""
     known = {*TABLES, f"{OUTCOME}_expires"}
     return [
@@ -118,7 +118,7 @@ def read_state(connection: sqlite3.Connection) -> AppliedState | None:
 
     Raise `EnvironmentFault` if they are damaged, or of a format or level that this release lacks.
     """
-    if not has_tables(connection):
+    if not has_system_tables(connection):
         return None
     rows = fetch_all(
         connection,
@@ -170,7 +170,7 @@ def stored_outcome(
     return (decode_verdict(rows[0][0]), rows[0][1]) if rows else None
 
 
-def foreign_tables(connection: sqlite3.Connection) -> list[str]:
+def project_tables_and_views(connection: sqlite3.Connection) -> list[str]:
     """Return the names of the project's tables and views."""
     return [name for name in names(connection, "table", "view") if is_project_name(name)]
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.applier.state_machine import StateMachine
 from raftdjango.applier.statements import execute_pinned
 from raftdjango.entries import Statement, decode_command
-from raftdjango.sql.digests import tables_digest, user_tables
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import PREFIX
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from raftdjango.applier import Applier, LogEntry, commands, open_database
-from raftdjango.applier.winners import Winners
+from raftdjango.applier.conflict_winners import ConflictWinners
 from raftdjango.backends.sqlite3.capture.journal import new_pins
 from raftdjango.backends.sqlite3.replication import Parts, replication_of
 from raftdjango.client import LockedOut, Outcome, proposal_ids
@@ -38,7 +38,7 @@ from raftdjango.testing.testcase import FreshnessUnderTest, TransactionUnderTest
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.django_state import DjangoState
-    from raftdjango.client.uncertain import Uncertain
+    from raftdjango.wire.commit_token import CommitToken
     from raftdjango.wire.worker_pb2 import LockRequest, LockState
 
 TRANSACTION_BYTES_MAX = 64 * 1024 * 1024
@@ -54,12 +54,12 @@ class InProcessCluster:
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self.winners = Winners()
+        self.winners = ConflictWinners()
         self.leader = InProcessLeader(self._apply)
         self.connection = open_database(path)
         self.applier = Applier(
             self.connection,
-            patience_s=30.0,
+            lock_timeout_s=30.0,
             after_write_set=partial(verify_digest, self.connection),
         )
         self.applier.prepare()
@@ -210,7 +210,7 @@ class InProcessClient:
         if not keep_rows:
             self._tokens.discard((leader, token))
 
-    def resolve(self, uncertain: Uncertain, *, timeout_s: float) -> bool | None:
+    def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:
         """Answer at once: an entry that was not applied when it was proposed never will be."""
         if in_test_case(self._django.wrapper):
             found = stored_outcome(self._django.wrapper.connection, uncertain.proposal_id)

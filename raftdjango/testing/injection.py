@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from django.db import connections
 
 from raftdjango.client import Outcome
-from raftdjango.client.uncertain import Uncertain
 from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
@@ -25,6 +24,7 @@ from raftdjango.entries import (
     decode_command,
 )
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.wire.commit_token import CommitToken
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -86,7 +86,7 @@ class Injection:
                 apply()
             raise CommitUncertain(
                 f"The write may or may not have been made: no answer came in time {INJECTED}.",
-                str(Uncertain(using, command.proposal_id, command.expires_at_ms)),
+                str(CommitToken(using, command.proposal_id, command.expires_at_ms)),
             )
         # A retry need not wait for the write that supposedly came first.
         index = applied_index()

@@ -73,7 +73,7 @@ class InProcessLeader:
                         self._changed.wait(SWEEP_S)
                         self.locks.sweep()
                     proposal.is_appended, self._held[proposal_id] = None, proposal
-                    self.let_go(proposal_id)
+                    self.retry_held(proposal_id)
                     self._wait_until(lambda: proposal.is_appended is not None)
                 self._wait_until(lambda: self._log[0] is proposal)
             return self._apply(command)
@@ -88,11 +88,11 @@ class InProcessLeader:
 
     def lock(self, take: LockRequest, timeout_s: float) -> LockState:
         """Ask for a lock, and wait for the answer."""
-        told: list[LockState] = []
+        answered: list[LockState] = []
         with self._changed:
-            self.locks.take(take, deadline=self.now() + timeout_s, told=told.append)
-            self._wait_until(lambda: told)
-        return told[0]
+            self.locks.take(take, deadline=self.now() + timeout_s, answered=answered.append)
+            self._wait_until(lambda: answered)
+        return answered[0]
 
     def keep(self, token: bytes) -> LockState:
         """Return whether the transaction still has the write lock, and whether others wait
@@ -120,10 +120,10 @@ class InProcessLeader:
         """Name no process that blocks the applier, since no other process has the file open."""
         return ""
 
-    def send_turn(self, to: str, item: LockMessage) -> None:
+    def send_lock_message(self, to: str, item: LockMessage) -> None:
         """Send nothing, since there is no other node."""
 
-    def let_go(self, proposal_id: bytes) -> None:
+    def retry_held(self, proposal_id: bytes) -> None:
         """Append a proposal unless a lock keeps it out."""
         if (proposal := self._held.get(proposal_id)) is None:
             return

@@ -162,7 +162,7 @@ class TransactionUnderTest(transaction.Transaction):
         """Execute a write whose rows stay."""
         self.start_writing()
         local = self.local
-        local.capture.let_fire(statement.sql)
+        local.capture.prepare_triggers_for_capture(statement.sql)
         with local.guard.uncaptured():
             local.run(statement.run)
         if local.capture.installed:
@@ -309,7 +309,7 @@ class TransactionUnderTest(transaction.Transaction):
         self.start_writing()
         capture = self.local.capture
         try:
-            capture.let_rest()
+            capture.prepare_triggers_for_statement()
             with capture.guard.unlocked(), self.local.connection.plain():
                 return injection.apply_or_fail(
                     self.django.alias,

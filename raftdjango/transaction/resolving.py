@@ -4,9 +4,7 @@ applied.
 
 from __future__ import annotations
 
-from django.db import connections
-
-from raftdjango.client.uncertain import Uncertain
+from raftdjango.exceptions import resolve_token
 
 
 def resolve(token: str, timeout_s: float = 30.0) -> bool | None:
@@ -15,11 +13,4 @@ def resolve(token: str, timeout_s: float = 30.0) -> bool | None:
     `token` is that of the `CommitUncertain`, from any process or machine of the cluster. A
     malformed token, or one of another cluster, raises `ValueError`.
     """
-    uncertain = Uncertain.parse(token)
-    replication = getattr(connections[uncertain.alias], "replication", None)
-    if replication is None:
-        raise ValueError(
-            f"The token names the database {uncertain.alias!r}, which is not replicated here."
-        )
-    made: bool | None = replication.client.resolve(uncertain, timeout_s=timeout_s)
-    return made
+    return resolve_token(token, timeout_s)

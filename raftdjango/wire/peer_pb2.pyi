@@ -111,7 +111,7 @@ class ForwardAnswer(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardAnswer.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class LockMessage(_message.Message):
-    __slots__ = ("token", "kind", "index", "longest_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free", "locked_tables")
+    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free", "locked_tables")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[LockMessage.Kind]
@@ -151,7 +151,7 @@ class LockMessage(_message.Message):
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
-    LONGEST_MS_FIELD_NUMBER: _ClassVar[int]
+    HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     WANTED_FIELD_NUMBER: _ClassVar[int]
@@ -164,7 +164,7 @@ class LockMessage(_message.Message):
     token: bytes
     kind: LockMessage.Kind
     index: int
-    longest_ms: int
+    hold_limit_ms: int
     rows: bytes
     request: int
     wanted: LockMessage.Wanted
@@ -174,7 +174,7 @@ class LockMessage(_message.Message):
     held_ms: int
     rows_are_free: bool
     locked_tables: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CopyPart(_message.Message):
     __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync")

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftdjango/wire/worker.proto\x12\x11raftdjango.worker\"\xbe\x03\n\x07Request\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\x12)\n\x05hello\x18\x03 \x01(\x0b\x32\x18.raftdjango.worker.HelloH\x00\x12-\n\x07propose\x18\x04 \x01(\x0b\x32\x1a.raftdjango.worker.ProposeH\x00\x12-\n\x07refresh\x18\x05 \x01(\x0b\x32\x1a.raftdjango.worker.RefreshH\x00\x12\x32\n\nlease_keys\x18\x06 \x01(\x0b\x32\x1c.raftdjango.worker.LeaseKeysH\x00\x12\x32\n\nget_status\x18\x07 \x01(\x0b\x32\x1c.raftdjango.worker.GetStatusH\x00\x12\x33\n\ttake_turn\x18\x08 \x01(\x0b\x32\x1e.raftdjango.worker.LockRequestH\x00\x12-\n\x08\x65nd_turn\x18\t \x01(\x0b\x32\x19.raftdjango.worker.UnlockH\x00\x12\x30\n\tkeep_turn\x18\n \x01(\x0b\x32\x1b.raftdjango.worker.KeepLockH\x00\x42\x06\n\x04\x62ody\"M\n\x05Hello\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x12\n\ncluster_id\x18\x04 \x01(\x0c\"R\n\x07Propose\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\x12\x15\n\rmay_send_back\x18\x05 \x01(\x08J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"\x1b\n\x07Refresh\x12\x10\n\x08\x62y_entry\x18\x01 \x01(\x08\"V\n\tLeaseKeys\x12\r\n\x05table\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x04\x12\r\n\x05\x61\x62ove\x18\x04 \x01(\x04\x12\r\n\x05\x65xact\x18\x05 \x01(\x08\"\x0b\n\tGetStatus\"\xb6\x01\n\x0bLockRequest\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x12\n\nlongest_ms\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x0c\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0f\n\x07\x61t_once\x18\x05 \x01(\x08\x12\x13\n\x0bpatience_ms\x18\x07 \x01(\r\x12\x10\n\x08optional\x18\x08 \x01(\x08\x12\x12\n\nsilence_ms\x18\t \x01(\r\x12\x0e\n\x06holder\x18\n \x01(\tJ\x04\x08\x06\x10\x07\"0\n\x06Unlock\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x11\n\tkeep_rows\x18\x02 \x01(\x08\"\x1f\n\x08KeepLock\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\"\xa4\x03\n\x06\x41nswer\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x17\n\x0f\x63luster_time_ms\x18\x02 \x01(\x04\x12-\n\x07welcome\x18\x03 \x01(\x0b\x32\x1a.raftdjango.worker.WelcomeH\x00\x12-\n\x07outcome\x18\x04 \x01(\x0b\x32\x1a.raftdjango.worker.OutcomeH\x00\x12\x31\n\trefreshed\x18\x05 \x01(\x0b\x32\x1c.raftdjango.worker.RefreshedH\x00\x12\'\n\x04keys\x18\x06 \x01(\x0b\x32\x17.raftdjango.worker.KeysH\x00\x12+\n\x06status\x18\x07 \x01(\x0b\x32\x19.raftdjango.worker.StatusH\x00\x12-\n\x07refusal\x18\x08 \x01(\x0b\x32\x1a.raftdjango.worker.RefusalH\x00\x12,\n\x04turn\x18\t \x01(\x0b\x32\x1c.raftdjango.worker.LockStateH\x00\x12\r\n\x05level\x18\n \x01(\r\x12\x14\n\x0ctime_may_lag\x18\x0b \x01(\x08\x42\x06\n\x04\x62ody\"M\n\x07Welcome\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x1d\n\x15transaction_bytes_max\x18\x03 \x01(\x04\"I\n\x07Outcome\x12\x0f\n\x07verdict\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\x14\n\x0cwinner_index\x18\x03 \x01(\x04J\x04\x08\x04\x10\x05\"\"\n\tRefreshed\x12\x15\n\rapplied_index\x18\x01 \x01(\x04\"(\n\x08KeyRange\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\"2\n\x04Keys\x12*\n\x05range\x18\x01 \x01(\x0b\x32\x1b.raftdjango.worker.KeyRange\"\x16\n\x06Status\x12\x0c\n\x04json\x18\x01 \x01(\t\"\x8f\x01\n\tLockState\x12\r\n\x05\x62\x65gun\x18\x01 \x01(\x08\x12\r\n\x05index\x18\x02 \x01(\x04\x12\r\n\x05taken\x18\x03 \x03(\r\x12\x0f\n\x07waiting\x18\x04 \x01(\x08\x12\x0e\n\x06wanted\x18\x05 \x01(\x08\x12\x0b\n\x03why\x18\x06 \x01(\t\x12\x10\n\x08stopping\x18\x07 \x01(\x08\x12\x15\n\rlocked_tables\x18\x08 \x03(\t\"\x87\x02\n\x07Refusal\x12\x31\n\x06reason\x18\x01 \x01(\x0e\x32!.raftdjango.worker.Refusal.Reason\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb7\x01\n\x06Reason\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\x0f\n\x0bUNAVAILABLE\x10\x01\x12\r\n\tUNCERTAIN\x10\x02\x12\r\n\tTOO_LARGE\x10\x03\x12\x12\n\x0eWRONG_DATABASE\x10\x04\x12\x08\n\x04\x42USY\x10\x05\x12\x0c\n\x08STOPPING\x10\x06\x12\r\n\tMALFORMED\x10\x07\x12\x14\n\x10STOPPED_APPLYING\x10\x08\x12\x10\n\x0cNOT_POSSIBLE\x10\t\x12\n\n\x06LOCKED\x10\nb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftdjango/wire/worker.proto\x12\x11raftdjango.worker\"\xb7\x03\n\x07Request\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\x12)\n\x05hello\x18\x03 \x01(\x0b\x32\x18.raftdjango.worker.HelloH\x00\x12-\n\x07propose\x18\x04 \x01(\x0b\x32\x1a.raftdjango.worker.ProposeH\x00\x12-\n\x07refresh\x18\x05 \x01(\x0b\x32\x1a.raftdjango.worker.RefreshH\x00\x12\x32\n\nlease_keys\x18\x06 \x01(\x0b\x32\x1c.raftdjango.worker.LeaseKeysH\x00\x12\x32\n\nget_status\x18\x07 \x01(\x0b\x32\x1c.raftdjango.worker.GetStatusH\x00\x12.\n\x04lock\x18\x08 \x01(\x0b\x32\x1e.raftdjango.worker.LockRequestH\x00\x12+\n\x06unlock\x18\t \x01(\x0b\x32\x19.raftdjango.worker.UnlockH\x00\x12\x30\n\tkeep_lock\x18\n \x01(\x0b\x32\x1b.raftdjango.worker.KeepLockH\x00\x42\x06\n\x04\x62ody\"M\n\x05Hello\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x12\n\ncluster_id\x18\x04 \x01(\x0c\"R\n\x07Propose\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\x12\x15\n\rmay_send_back\x18\x05 \x01(\x08J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"\x1b\n\x07Refresh\x12\x10\n\x08\x62y_entry\x18\x01 \x01(\x08\"V\n\tLeaseKeys\x12\r\n\x05table\x18\x01 \x01(\t\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x04\x12\r\n\x05\x61\x62ove\x18\x04 \x01(\x04\x12\r\n\x05\x65xact\x18\x05 \x01(\x08\"\x0b\n\tGetStatus\"\xbe\x01\n\x0bLockRequest\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x15\n\rhold_limit_ms\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x0c\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0f\n\x07\x61t_once\x18\x05 \x01(\x08\x12\x18\n\x10stall_timeout_ms\x18\x07 \x01(\r\x12\x10\n\x08optional\x18\x08 \x01(\x08\x12\x12\n\nsilence_ms\x18\t \x01(\r\x12\x0e\n\x06holder\x18\n \x01(\tJ\x04\x08\x06\x10\x07\"0\n\x06Unlock\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x11\n\tkeep_rows\x18\x02 \x01(\x08\"\x1f\n\x08KeepLock\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\"\xaa\x03\n\x06\x41nswer\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x17\n\x0f\x63luster_time_ms\x18\x02 \x01(\x04\x12-\n\x07welcome\x18\x03 \x01(\x0b\x32\x1a.raftdjango.worker.WelcomeH\x00\x12-\n\x07outcome\x18\x04 \x01(\x0b\x32\x1a.raftdjango.worker.OutcomeH\x00\x12\x31\n\trefreshed\x18\x05 \x01(\x0b\x32\x1c.raftdjango.worker.RefreshedH\x00\x12\'\n\x04keys\x18\x06 \x01(\x0b\x32\x17.raftdjango.worker.KeysH\x00\x12+\n\x06status\x18\x07 \x01(\x0b\x32\x19.raftdjango.worker.StatusH\x00\x12-\n\x07refusal\x18\x08 \x01(\x0b\x32\x1a.raftdjango.worker.RefusalH\x00\x12\x32\n\nlock_state\x18\t \x01(\x0b\x32\x1c.raftdjango.worker.LockStateH\x00\x12\r\n\x05level\x18\n \x01(\r\x12\x14\n\x0ctime_may_lag\x18\x0b \x01(\x08\x42\x06\n\x04\x62ody\"M\n\x07Welcome\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x1d\n\x15transaction_bytes_max\x18\x03 \x01(\x04\"I\n\x07Outcome\x12\x0f\n\x07verdict\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\x14\n\x0cwinner_index\x18\x03 \x01(\x04J\x04\x08\x04\x10\x05\"\"\n\tRefreshed\x12\x15\n\rapplied_index\x18\x01 \x01(\x04\"(\n\x08KeyRange\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\x04\"2\n\x04Keys\x12*\n\x05range\x18\x01 \x01(\x0b\x32\x1b.raftdjango.worker.KeyRange\"\x16\n\x06Status\x12\x0c\n\x04json\x18\x01 \x01(\t\"\x91\x01\n\tLockState\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\r\n\x05index\x18\x02 \x01(\x04\x12\r\n\x05taken\x18\x03 \x03(\r\x12\x0f\n\x07waiting\x18\x04 \x01(\x08\x12\x0e\n\x06wanted\x18\x05 \x01(\x08\x12\x0b\n\x03why\x18\x06 \x01(\t\x12\x10\n\x08stopping\x18\x07 \x01(\x08\x12\x15\n\rlocked_tables\x18\x08 \x03(\t\"\x87\x02\n\x07Refusal\x12\x31\n\x06reason\x18\x01 \x01(\x0e\x32!.raftdjango.worker.Refusal.Reason\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb7\x01\n\x06Reason\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\x0f\n\x0bUNAVAILABLE\x10\x01\x12\r\n\tUNCERTAIN\x10\x02\x12\r\n\tTOO_LARGE\x10\x03\x12\x12\n\x0eWRONG_DATABASE\x10\x04\x12\x08\n\x04\x42USY\x10\x05\x12\x0c\n\x08STOPPING\x10\x06\x12\r\n\tMALFORMED\x10\x07\x12\x14\n\x10STOPPED_APPLYING\x10\x08\x12\x10\n\x0cNOT_POSSIBLE\x10\t\x12\n\n\x06LOCKED\x10\nb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,41 +32,41 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftdjango.wire.worker_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REQUEST']._serialized_start=52
-  _globals['_REQUEST']._serialized_end=498
-  _globals['_HELLO']._serialized_start=500
-  _globals['_HELLO']._serialized_end=577
-  _globals['_PROPOSE']._serialized_start=579
-  _globals['_PROPOSE']._serialized_end=661
-  _globals['_REFRESH']._serialized_start=663
-  _globals['_REFRESH']._serialized_end=690
-  _globals['_LEASEKEYS']._serialized_start=692
-  _globals['_LEASEKEYS']._serialized_end=778
-  _globals['_GETSTATUS']._serialized_start=780
-  _globals['_GETSTATUS']._serialized_end=791
-  _globals['_LOCKREQUEST']._serialized_start=794
-  _globals['_LOCKREQUEST']._serialized_end=976
-  _globals['_UNLOCK']._serialized_start=978
-  _globals['_UNLOCK']._serialized_end=1026
-  _globals['_KEEPLOCK']._serialized_start=1028
-  _globals['_KEEPLOCK']._serialized_end=1059
-  _globals['_ANSWER']._serialized_start=1062
-  _globals['_ANSWER']._serialized_end=1482
-  _globals['_WELCOME']._serialized_start=1484
-  _globals['_WELCOME']._serialized_end=1561
-  _globals['_OUTCOME']._serialized_start=1563
-  _globals['_OUTCOME']._serialized_end=1636
-  _globals['_REFRESHED']._serialized_start=1638
-  _globals['_REFRESHED']._serialized_end=1672
-  _globals['_KEYRANGE']._serialized_start=1674
-  _globals['_KEYRANGE']._serialized_end=1714
-  _globals['_KEYS']._serialized_start=1716
-  _globals['_KEYS']._serialized_end=1766
-  _globals['_STATUS']._serialized_start=1768
-  _globals['_STATUS']._serialized_end=1790
-  _globals['_LOCKSTATE']._serialized_start=1793
-  _globals['_LOCKSTATE']._serialized_end=1936
-  _globals['_REFUSAL']._serialized_start=1939
-  _globals['_REFUSAL']._serialized_end=2202
-  _globals['_REFUSAL_REASON']._serialized_start=2019
-  _globals['_REFUSAL_REASON']._serialized_end=2202
+  _globals['_REQUEST']._serialized_end=491
+  _globals['_HELLO']._serialized_start=493
+  _globals['_HELLO']._serialized_end=570
+  _globals['_PROPOSE']._serialized_start=572
+  _globals['_PROPOSE']._serialized_end=654
+  _globals['_REFRESH']._serialized_start=656
+  _globals['_REFRESH']._serialized_end=683
+  _globals['_LEASEKEYS']._serialized_start=685
+  _globals['_LEASEKEYS']._serialized_end=771
+  _globals['_GETSTATUS']._serialized_start=773
+  _globals['_GETSTATUS']._serialized_end=784
+  _globals['_LOCKREQUEST']._serialized_start=787
+  _globals['_LOCKREQUEST']._serialized_end=977
+  _globals['_UNLOCK']._serialized_start=979
+  _globals['_UNLOCK']._serialized_end=1027
+  _globals['_KEEPLOCK']._serialized_start=1029
+  _globals['_KEEPLOCK']._serialized_end=1060
+  _globals['_ANSWER']._serialized_start=1063
+  _globals['_ANSWER']._serialized_end=1489
+  _globals['_WELCOME']._serialized_start=1491
+  _globals['_WELCOME']._serialized_end=1568
+  _globals['_OUTCOME']._serialized_start=1570
+  _globals['_OUTCOME']._serialized_end=1643
+  _globals['_REFRESHED']._serialized_start=1645
+  _globals['_REFRESHED']._serialized_end=1679
+  _globals['_KEYRANGE']._serialized_start=1681
+  _globals['_KEYRANGE']._serialized_end=1721
+  _globals['_KEYS']._serialized_start=1723
+  _globals['_KEYS']._serialized_end=1773
+  _globals['_STATUS']._serialized_start=1775
+  _globals['_STATUS']._serialized_end=1797
+  _globals['_LOCKSTATE']._serialized_start=1800
+  _globals['_LOCKSTATE']._serialized_end=1945
+  _globals['_REFUSAL']._serialized_start=1948
+  _globals['_REFUSAL']._serialized_end=2211
+  _globals['_REFUSAL_REASON']._serialized_start=2028
+  _globals['_REFUSAL_REASON']._serialized_end=2211
 # @@protoc_insertion_point(module_scope)

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Request(_message.Message):
-    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "lease_keys", "get_status", "take_turn", "end_turn", "keep_turn")
+    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "lease_keys", "get_status", "lock", "unlock", "keep_lock")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -16,9 +16,9 @@ class Request(_message.Message):
     REFRESH_FIELD_NUMBER: _ClassVar[int]
     LEASE_KEYS_FIELD_NUMBER: _ClassVar[int]
     GET_STATUS_FIELD_NUMBER: _ClassVar[int]
-    TAKE_TURN_FIELD_NUMBER: _ClassVar[int]
-    END_TURN_FIELD_NUMBER: _ClassVar[int]
-    KEEP_TURN_FIELD_NUMBER: _ClassVar[int]
+    LOCK_FIELD_NUMBER: _ClassVar[int]
+    UNLOCK_FIELD_NUMBER: _ClassVar[int]
+    KEEP_LOCK_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     timeout_ms: int
     hello: Hello
@@ -26,10 +26,10 @@ class Request(_message.Message):
     refresh: Refresh
     lease_keys: LeaseKeys
     get_status: GetStatus
-    take_turn: LockRequest
-    end_turn: Unlock
-    keep_turn: KeepLock
-    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., lease_keys: _Optional[_Union[LeaseKeys, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., take_turn: _Optional[_Union[LockRequest, _Mapping]] = ..., end_turn: _Optional[_Union[Unlock, _Mapping]] = ..., keep_turn: _Optional[_Union[KeepLock, _Mapping]] = ...) -> None: ...
+    lock: LockRequest
+    unlock: Unlock
+    keep_lock: KeepLock
+    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., lease_keys: _Optional[_Union[LeaseKeys, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("version", "group", "database", "cluster_id")
@@ -78,26 +78,26 @@ class GetStatus(_message.Message):
     def __init__(self) -> None: ...
 
 class LockRequest(_message.Message):
-    __slots__ = ("proposal_id", "longest_ms", "rows", "wanted", "at_once", "patience_ms", "optional", "silence_ms", "holder")
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wanted", "at_once", "stall_timeout_ms", "optional", "silence_ms", "holder")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
-    LONGEST_MS_FIELD_NUMBER: _ClassVar[int]
+    HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     WANTED_FIELD_NUMBER: _ClassVar[int]
     AT_ONCE_FIELD_NUMBER: _ClassVar[int]
-    PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    STALL_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     OPTIONAL_FIELD_NUMBER: _ClassVar[int]
     SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
-    longest_ms: int
+    hold_limit_ms: int
     rows: bytes
     wanted: int
     at_once: bool
-    patience_ms: int
+    stall_timeout_ms: int
     optional: bool
     silence_ms: int
     holder: str
-    def __init__(self, proposal_id: _Optional[bytes] = ..., longest_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., patience_ms: _Optional[int] = ..., optional: bool = ..., silence_ms: _Optional[int] = ..., holder: _Optional[str] = ...) -> None: ...
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., silence_ms: _Optional[int] = ..., holder: _Optional[str] = ...) -> None: ...
 
 class Unlock(_message.Message):
     __slots__ = ("proposal_id", "keep_rows")
@@ -114,7 +114,7 @@ class KeepLock(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ...) -> None: ...
 
 class Answer(_message.Message):
-    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "keys", "status", "refusal", "turn", "level", "time_may_lag")
+    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "keys", "status", "refusal", "lock_state", "level", "time_may_lag")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -123,7 +123,7 @@ class Answer(_message.Message):
     KEYS_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
-    TURN_FIELD_NUMBER: _ClassVar[int]
+    LOCK_STATE_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     TIME_MAY_LAG_FIELD_NUMBER: _ClassVar[int]
     sequence: int
@@ -134,10 +134,10 @@ class Answer(_message.Message):
     keys: Keys
     status: Status
     refusal: Refusal
-    turn: LockState
+    lock_state: LockState
     level: int
     time_may_lag: bool
-    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., keys: _Optional[_Union[Keys, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., turn: _Optional[_Union[LockState, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., keys: _Optional[_Union[Keys, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "node_id", "transaction_bytes_max")
@@ -186,8 +186,8 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class LockState(_message.Message):
-    __slots__ = ("begun", "index", "taken", "waiting", "wanted", "why", "stopping", "locked_tables")
-    BEGUN_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("granted", "index", "taken", "waiting", "wanted", "why", "stopping", "locked_tables")
+    GRANTED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TAKEN_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
@@ -195,7 +195,7 @@ class LockState(_message.Message):
     WHY_FIELD_NUMBER: _ClassVar[int]
     STOPPING_FIELD_NUMBER: _ClassVar[int]
     LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
-    begun: bool
+    granted: bool
     index: int
     taken: _containers.RepeatedScalarFieldContainer[int]
     waiting: bool
@@ -203,7 +203,7 @@ class LockState(_message.Message):
     why: str
     stopping: bool
     locked_tables: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, begun: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., why: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., why: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "message")

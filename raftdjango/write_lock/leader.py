@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import KeyLease, MalformedCommand, Wanted, decode_command, member_name
-from raftdjango.entries.locked_rows import Place, decode_locked_rows, is_write
+from raftdjango.entries.locked_rows import PackedRowName, decode_locked_rows, is_write
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.placement import NotAppended
 from raftdjango.write_lock.limits import LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX, LOCKING_MAX
@@ -54,7 +54,7 @@ class KeeperHost(Protocol):
     def now(self) -> float:
         """Return the monotonic time in seconds."""
 
-    def let_go(self, proposal_id: bytes) -> None:
+    def retry_held(self, proposal_id: bytes) -> None:
         """Try again to append a proposal that was held back."""
 
     def send_back(self, proposal_id: bytes) -> None:
@@ -227,7 +227,7 @@ class LockKeeper:
             self._queue[token] = None
             self._advance()
 
-    def _request_rows(self, token: bytes, rows: list[Place], wanted: Wanted) -> None:
+    def _request_rows(self, token: bytes, rows: list[PackedRowName], wanted: Wanted) -> None:
         self._queue.pop(token, None)
         self.rows.give_up(token)
         answer, taken = self.rows.ask(token, rows, wanted)
@@ -278,7 +278,7 @@ class LockKeeper:
 
     def _record_lock_request(self, requester: _Requester, message: LockMessage) -> None:
         requester.lock_request, requester.name = message.request, message.holder
-        requester.limit_s = message.longest_ms / 1000 or LIMIT_S
+        requester.limit_s = message.hold_limit_ms / 1000 or LIMIT_S
 
     def _repeat_answer(self, token: bytes, requester: _Requester) -> None:
         """Send the answer to the latest request again, or say for whom the request still waits."""
@@ -376,7 +376,7 @@ class LockKeeper:
                 del self._deferred[token]
                 self.on_message(sender, take)
         for proposal_id in list(self._held) if self.holder is None else ():
-            self._host.let_go(proposal_id)
+            self._host.retry_held(proposal_id)
         if self._has_changed:  # Locks may have ended, and the writes that waited for them go first.
             return
         for token in self.rows.grant_next():

@@ -74,7 +74,7 @@ class LocksHost(KeeperHost, Protocol):
     def held_up(self) -> str:
         """Name the process that keeps this node from applying entries. Empty means none."""
 
-    def send_turn(self, to: str, message: LockMessage) -> None:
+    def send_lock_message(self, to: str, message: LockMessage) -> None:
         """Send a message to another node. The message may be lost."""
 
 
@@ -83,7 +83,7 @@ class _PendingRequest:
     """A worker's request for locks that has not been granted or given up yet."""
 
     params: LockRequest
-    told: Reply | None
+    answered: Reply | None
     """The callback that answers the worker. None while the worker is between two polls."""
     answer_by: float
     progress_at: float
@@ -157,16 +157,16 @@ class Locks:
 
     # -- requests from workers -------------------------------------------------------------------
 
-    def take(self, params: LockRequest, *, deadline: float, told: Reply) -> None:
-        """Request row locks or, if `params` names no rows, the write lock. Call `told` once.
+    def take(self, params: LockRequest, *, deadline: float, answered: Reply) -> None:
+        """Request row locks or, if `params` names no rows, the write lock. Call `answered` once.
 
-        A request with `patience_ms` is answered within `REPEAT_S`. If it is still waiting then, it
+        A request with `stall_timeout_ms` is answered within `REPEAT_S`. If it is still waiting then, it
         keeps its place in the queue and the worker asks again.
         """
         token, now = params.proposal_id, self._host.now()
         is_full = token not in self._transactions and len(self._transactions) >= LOCKING_MAX
         if is_full or len(params.rows) > LOCK_BYTES_MAX:
-            told(LockState(why="too many transactions wait for locks"))
+            answered(LockState(why="too many transactions wait for locks"))
             return
         if self._last_number >= REQUESTS_MAX and not self._transactions:
             self._last_number = 0
@@ -177,15 +177,15 @@ class Locks:
                 LockMessage(token=token, kind=LockMessage.KEEP, rows=params.rows)
             )
             self._send_to_leader(transaction.rows[-1])
-            told(LockState(begun=True))
+            answered(LockState(granted=True))
             return
-        answer_by = now + REPEAT_S if params.patience_ms else deadline
+        answer_by = now + REPEAT_S if params.stall_timeout_ms else deadline
         request = transaction.request
-        if request is not None and request.told is None and not params.rows:
-            request.told, request.answer_by = told, answer_by
+        if request is not None and request.answered is None and not params.rows:
+            request.answered, request.answer_by = answered, answer_by
         else:
-            if request is not None and request.told is not None:
-                request.told(LockState(why="the transaction has asked for another lock"))
+            if request is not None and request.answered is not None:
+                request.answered(LockState(why="the transaction has asked for another lock"))
             if not params.rows:
                 transaction.lock, transaction.unlocked = None, self._last_number
             # A transaction that can begin without the lock does not wait for a leader that has been
@@ -193,7 +193,7 @@ class Locks:
             is_leaderless = params.optional and self._host.leader is None
             since = self._leader_since if is_leaderless else now
             request = transaction.request = _PendingRequest(
-                params, told, answer_by, progress_at=since
+                params, answered, answer_by, progress_at=since
             )
         self._advance(token, transaction, request)
 
@@ -205,7 +205,7 @@ class Locks:
         transaction.heard_at = self._host.now()
         if self._host.applied_index >= self._host.commit_index:
             transaction.applied_at = transaction.heard_at
-        return LockState(begun=True, wanted=self._is_wanted(transaction))
+        return LockState(granted=True, wanted=self._is_wanted(transaction))
 
     def unlock(self, token: bytes) -> None:
         """Release the write lock, or stop waiting for it. The transaction keeps its row locks."""
@@ -245,7 +245,7 @@ class Locks:
         """Take a request as far as possible now: ask the leader, answer the worker, or give up."""
         host, params, now = self._host, request.params, self._host.now()
         granted = request.granted
-        if granted and request.told and (params.at_once or host.applied_index >= granted.index):
+        if granted and request.answered and (params.at_once or host.applied_index >= granted.index):
             self._deliver_grant(token, transaction, request, granted)
             return
         # Waiting for the applier counts as progress, because a large entry may take long to reach a
@@ -257,9 +257,9 @@ class Locks:
             and not host.held_up()
         ):
             request.progress_at = now
-        if params.patience_ms:
-            is_late = now - request.progress_at >= params.patience_ms / 1000
-            is_late |= request.told is None and now >= request.answer_by + SILENCE_S
+        if params.stall_timeout_ms:
+            is_late = now - request.progress_at >= params.stall_timeout_ms / 1000
+            is_late |= request.answered is None and now >= request.answer_by + SILENCE_S
         else:
             is_late = now >= request.answer_by
         if is_late or (self._is_draining and not params.rows):
@@ -274,9 +274,9 @@ class Locks:
             self._last_number += 1
             request.number = self._last_number
             self._confirm(token, transaction)
-        elif params.patience_ms and request.told is not None and now >= request.answer_by:
-            told, request.told = request.told, None
-            told(LockState(waiting=True, why=self._describe_wait(request)))
+        elif params.stall_timeout_ms and request.answered is not None and now >= request.answer_by:
+            answered, request.answered = request.answered, None
+            answered(LockState(waiting=True, why=self._describe_wait(request)))
         if transaction.request is request and (request.granted or not request.number):
             self._awaiting_apply.add(token)
 
@@ -284,7 +284,7 @@ class Locks:
         host = self._host
         if host.leader is None:
             return False
-        if request.params.rows or not request.params.patience_ms:
+        if request.params.rows or not request.params.stall_timeout_ms:
             return True
         if not self._is_welcomed and host.now() - self._leader_since < WELCOME_S:
             request.progress_at = host.now()
@@ -327,7 +327,7 @@ class Locks:
             transaction.heard_at = transaction.applied_at = self._host.now()
             transaction.silence_s = request.params.silence_ms / 1000
         state = LockState(
-            begun=True,
+            granted=True,
             index=granted.index,
             taken=granted.taken,
             locked_tables=granted.locked_tables,
@@ -350,8 +350,8 @@ class Locks:
         self._awaiting_apply.discard(token)
         if transaction.lock is None and not transaction.rows:
             self.end(token)
-        if request.told is not None:
-            request.told(state)
+        if request.answered is not None:
+            request.answered(state)
 
     # -- events on this node ---------------------------------------------------------------------
 
@@ -402,7 +402,7 @@ class Locks:
 
     # -- messages between nodes ------------------------------------------------------------------
 
-    def on_turn(self, sender: str, message: LockMessage) -> None:
+    def on_lock_message(self, sender: str, message: LockMessage) -> None:
         """Handle a lock message from a peer or from this node itself."""
         if message.kind == LockMessage.WELCOME:
             self._is_welcomed |= sender == self._host.leader
@@ -485,7 +485,7 @@ class Locks:
             request=request.number,
             rows=params.rows,
             wanted=params.wanted,  # type: ignore[arg-type]
-            longest_ms=params.longest_ms,
+            hold_limit_ms=params.hold_limit_ms,
             holder=params.holder,
         )
 
@@ -499,6 +499,6 @@ class Locks:
 
     def _send(self, to: str, message: LockMessage) -> None:
         if to == self._host.node_id:
-            self.on_turn(to, message)
+            self.on_lock_message(to, message)
         else:
-            self._host.send_turn(to, message)
+            self._host.send_lock_message(to, message)

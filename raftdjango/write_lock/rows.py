@@ -12,7 +12,7 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import Wanted
-from raftdjango.entries.locked_rows import Place, written
+from raftdjango.entries.locked_rows import PackedRowName, written
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ class RowsResult(Enum):
 
 @dataclass(slots=True, eq=False)
 class _WaitingRequest:
-    rows: Sequence[Place]
+    rows: Sequence[PackedRowName]
     blocked_by: set[bytes] = field(default_factory=set)
     """The tokens of the transactions that must end before this request is granted."""
 
@@ -37,11 +37,11 @@ class RowLocks:
     """All row locks of a group. Each transaction is identified by its token."""
 
     def __init__(self) -> None:
-        self._holder_of: dict[Place, bytes] = {}
-        self._rows_of: dict[bytes, set[Place]] = {}
+        self._holder_of: dict[PackedRowName, bytes] = {}
+        self._rows_of: dict[bytes, set[PackedRowName]] = {}
         self._waiting: dict[bytes, _WaitingRequest] = {}
         """The waiting request of each transaction, in order of arrival."""
-        self._waiters_of: dict[Place, set[bytes]] = {}
+        self._waiters_of: dict[PackedRowName, set[bytes]] = {}
         self._columns: dict[str, Counter[tuple[str, ...]]] = {}
         """For each table, how many locked rows each tuple of columns identifies.
 
@@ -72,7 +72,7 @@ class RowLocks:
         """Return the tables with locked rows, or none if only this transaction holds row locks."""
         return list(self._columns) if self.others_have_any(token) else []
 
-    def blocking_rows(self, token: bytes, command: bytes) -> list[Place] | None:
+    def blocking_rows(self, token: bytes, command: bytes) -> list[PackedRowName] | None:
         """Return the rows that a command writes and that other transactions have locked.
 
         Return None if only the applier can tell which rows the command writes.
@@ -81,7 +81,7 @@ class RowLocks:
         return places and [place for place in places if self._holder_of.get(place, token) != token]
 
     def ask(
-        self, token: bytes, rows: Sequence[Place], wanted: Wanted = Wanted.WAIT
+        self, token: bytes, rows: Sequence[PackedRowName], wanted: Wanted = Wanted.WAIT
     ) -> tuple[RowsResult, tuple[int, ...]]:
         """Request more row locks. The transaction must have no other request in the queue.
 
@@ -119,7 +119,7 @@ class RowLocks:
         self._lock(token, rows)
         return RowsResult.GRANTED, taken
 
-    def keep(self, token: bytes, rows: Sequence[Place]) -> None:
+    def keep(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
         """Give the transaction the free ones among `rows`, ahead of all waiting requests."""
         free = [row for row in rows if row not in self._holder_of]
         if token not in self._waiting:
@@ -159,7 +159,7 @@ class RowLocks:
         return free
 
     def _holders_and_waiters(
-        self, token: bytes, rows: Sequence[Place]
+        self, token: bytes, rows: Sequence[PackedRowName]
     ) -> tuple[set[bytes], set[bytes]]:
         """Return the other transactions that hold one of the rows, and those that wait for one."""
         holders = {self._holder_of[row] for row in rows if row in self._holder_of}
@@ -176,14 +176,14 @@ class RowLocks:
                     found.add(other)
         return found - {token}
 
-    def _lock(self, token: bytes, rows: Sequence[Place]) -> None:
+    def _lock(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
         for row in rows:
             if row not in self._holder_of:
                 self._holder_of[row] = token
                 self._rows_of.setdefault(token, set()).add(row)
                 self._columns.setdefault(row[0], Counter())[row[1]] += 1
 
-    def _leave_queue(self, token: bytes) -> Sequence[Place]:
+    def _leave_queue(self, token: bytes) -> Sequence[PackedRowName]:
         rows = self._waiting.pop(token).rows
         for row in set(rows):
             self._waiters_of[row].discard(token)

@@ -28,7 +28,7 @@ class Caller:
         self.target = target
         self.signer = Signer(GROUP, "n1", secret)
         self.identity = PeerIdentity(
-            "n1", nodes_digest=target.forming.identity.nodes_digest, incarnation=b"i" * 16
+            "n1", nodes_digest=target.roster.identity.nodes_digest, incarnation=b"i" * 16
         )
 
     def sign(self, body: bytes, path: str = PATH, boot: bytes | None = None) -> str:

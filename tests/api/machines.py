@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import Settings
 from raftdjango.node.process import RaftNode
-from tests.cluster.harness import free_ports
+from tests.harness import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -76,7 +76,7 @@ class Machines:
 
     def bound(self) -> bool:
         """Return whether every running node knows that the log binds each member's incarnation."""
-        return all(node.groups[GROUP].formation.is_complete for node in self.nodes.values())
+        return all(node.groups[GROUP].bootstrap.is_complete for node in self.nodes.values())
 
 
 def on_machines(

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import Settings
-from raftdjango.node.bootstrap.decisions import Forming
+from raftdjango.node.bootstrap.decisions import Roster
 from raftdjango.node.http.server import HttpServer
 from raftdjango.node.transport.transport import Transport
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
     from pathlib import Path
 
-    from raftdjango.node.transport.port import PeerItem
+    from raftdjango.node.transport.interface import PeerItem
 
 GROUP = "default"
 SECRET = "correct horse"
@@ -64,7 +64,7 @@ class Node:
     settings: Settings
     groups: dict[str, Group]
     server: HttpServer = None  # type: ignore[assignment]
-    forming: Forming = None  # type: ignore[assignment]
+    roster: Roster = None  # type: ignore[assignment]
 
     @property
     def group(self) -> Group:
@@ -86,9 +86,9 @@ class Node:
         """Create and start the transport."""
         node_id = self.settings.node_id
         incarnation = node_id.encode().ljust(16, b".")
-        self.forming = Forming(GROUP, node_id, nodes, incarnation, memory=memory)
+        self.roster = Roster(GROUP, node_id, nodes, incarnation, memory=memory)
         self.group.transport = Transport(
-            self.settings, GROUP, node_id, forming=self.forming, receiver=self.group
+            self.settings, GROUP, node_id, roster=self.roster, receiver=self.group
         )
         await self.transport.start()
 

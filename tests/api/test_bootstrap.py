@@ -99,12 +99,12 @@ def test_two_wiped_nodes_form_no_second_cluster(tmp_path: Path) -> None:
         await machines.start("n2")
         # The survivor's pre-votes, or its refusal of n2's, tell n2 that the cluster exists.
         await await_until(
-            lambda: machines.nodes["n2"].groups[GROUP].forming._reported_cluster,
+            lambda: machines.nodes["n2"].groups[GROUP].roster._reported_cluster,
             "news of the cluster",
         )
         await machines.start("n3")
         await await_until(
-            lambda: machines.nodes["n3"].groups[GROUP].forming._reported_cluster,
+            lambda: machines.nodes["n3"].groups[GROUP].roster._reported_cluster,
             "news of the cluster",
         )
         assert machines.ids()["n2"] == machines.ids()["n3"] == b""

@@ -39,7 +39,7 @@ class TestMessages:
                 response.content,
                 request=n1.sent,
             )
-            assert answer.sender == n2.forming.identity
+            assert answer.sender == n2.roster.identity
 
         with_node(scenario)
 

@@ -18,7 +18,7 @@ from raftcore.messages import (
     TimeoutNow,
 )
 from raftdjango.entries import MemberRole
-from raftdjango.node.bootstrap.decisions import Forming, PeerRefused, digest_of_nodes, sorted_nodes
+from raftdjango.node.bootstrap.decisions import PeerRefused, Roster, digest_of_nodes, sorted_nodes
 from raftdjango.node.members.table import MemberRow
 
 if TYPE_CHECKING:
@@ -36,30 +36,30 @@ ANSWERS = [
 ]
 
 
-def node(node_id: str, *, disk: str = "a", nodes=URLS, memory: Path | None = None) -> Forming:
+def node(node_id: str, *, disk: str = "a", nodes=URLS, memory: Path | None = None) -> Roster:
     incarnation = f"{node_id}{disk}".encode().ljust(16, b".")
-    return Forming("default", node_id, nodes, incarnation, memory=memory)
+    return Roster("default", node_id, nodes, incarnation, memory=memory)
 
 
-def formed(node_id: str, cluster: bytes = X, **options) -> Forming:
+def formed(node_id: str, cluster: bytes = X, **options) -> Roster:
     made = node(node_id, **options)
-    made.has_formed(cluster, URLS)
+    made.set_cluster(cluster, URLS)
     return made
 
 
-def bind(host: Forming, node_id: str, incarnation: bytes) -> None:
+def bind(host: Roster, node_id: str, incarnation: bytes) -> None:
     """Have the host's table of members name this incarnation."""
     rows = {**host.rows, node_id: replace(host.rows[node_id], incarnation=incarnation)}
-    host.has_members(rows.values())
+    host.set_members(rows.values())
 
 
-def refusal(host: Forming, guest: Forming) -> PeerRefused:
+def refusal(host: Roster, guest: Roster) -> PeerRefused:
     with pytest.raises(PeerRefused) as caught:
         host.admit(guest.identity, lambda: guest.nodes)
     return caught.value
 
 
-def lets_in(host: Forming, guest: Forming, messages) -> set[bool]:
+def lets_in(host: Roster, guest: Roster, messages) -> set[bool]:
     return {host.lets_in(guest.identity, message) for message in messages}
 
 
@@ -101,7 +101,7 @@ def test_who_is_a_member_is_not_said_by_nodes_once_there_is_an_id(
     n1 = formed("n1")
     with caplog.at_level("WARNING"):
         n2 = node("n2", nodes={"n2": URLS["n2"], "n9": "http://10.0.0.9:7001"})
-        n2.has_formed(X, URLS)
+        n2.set_cluster(X, URLS)
     assert "http://10.0.0.9:7001" in caplog.text
     assert "raftctl" in caplog.text
     assert n2.members.keys() == URLS.keys()
@@ -121,7 +121,7 @@ def test_a_stranger() -> None:
     assert refusal(host, guest).code == "not_a_member"
     assert "raftctl add n4" in refusal(host, guest).detail
     expected = MemberRow("n4@", "u", role=MemberRole.EXPECTED)
-    host.has_members([*host.rows.values(), expected])
+    host.set_members([*host.rows.values(), expected])
     assert refusal(host, guest).code == "not_a_member"
     assert "joins by itself" in refusal(host, guest).detail
 
@@ -154,19 +154,19 @@ class TestLateThirdNode:
     def test_with_the_id_in_its_log_it_may_lead(self) -> None:
         leader, late = formed("n1"), node("n3")
         late.admit(leader.identity)
-        late.has_logged(X)
+        late.set_logged_cluster(X)
         assert lets_in(leader, late, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {True}
         assert all(late.lets_out(message) for message in BOOTSTRAP_VOTES)
 
     def test_another_id_in_its_log_does_not_count(self) -> None:
         leader, late = formed("n1"), node("n3")
-        late.has_logged(Y)
+        late.set_logged_cluster(Y)
         late.admit(leader.identity)
         leader.admit(late.identity)
         assert lets_in(leader, late, BOOTSTRAP_VOTES) == {False}
         assert not any(late.lets_out(message) for message in BOOTSTRAP_VOTES)
-        late.has_logged(b"")
-        late.has_logged(X)
+        late.set_logged_cluster(b"")
+        late.set_logged_cluster(X)
         assert lets_in(leader, late, BOOTSTRAP_VOTES) == {True}
 
     def test_it_is_told_once_and_for_good(self, tmp_path: Path) -> None:
@@ -211,7 +211,7 @@ class TestWipedNode:
         bind(n2, "n3", former.identity.incarnation)
         leaving = replace(n2.rows["n3"], role=MemberRole.LEAVING)
         new = MemberRow("n3@62", URLS["n3"], joined.identity.incarnation)
-        n2.has_members([*n2.rows.values(), leaving, new])
+        n2.set_members([*n2.rows.values(), leaving, new])
         n2.admit(joined.identity)
         assert refusal(n2, former).code == "other_incarnation"
 
@@ -223,7 +223,7 @@ class TestWipedNode:
 
     def test_removed_it_says_so(self) -> None:
         n3 = formed("n3")
-        n3.has_members([row for row in n3.rows.values() if row.node_id != "n3"])
+        n3.set_members([row for row in n3.rows.values() if row.node_id != "n3"])
         assert "was removed from the cluster" in n3.evicted
 
     def test_two_wiped_nodes_form_nothing_once_a_survivor_is_heard(self) -> None:
@@ -240,9 +240,9 @@ def test_what_a_leader_proposes() -> None:
     assert command is not None
     assert (command.group, command.nodes) == ("default", sorted_nodes(URLS))
     assert len(command.cluster_id) == 16
-    n1.has_logged(command.cluster_id)
+    n1.set_logged_cluster(command.cluster_id)
     assert n1.form_command() is None
-    n1.has_formed(command.cluster_id, command.nodes)
+    n1.set_cluster(command.cluster_id, command.nodes)
     assert n1.form_command() is None
     n1.admit(node("n2").identity)
     assert dict(n1.unbound()) == {

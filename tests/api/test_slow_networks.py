@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftdjango.node.transport import calls
-from raftdjango.node.transport.port import Forward
+from raftdjango.node.transport.interface import Forward
 from tests.api.callers import HEARTBEAT
 from tests.api.nodes import Node, make_node
 from tests.waiting import await_until

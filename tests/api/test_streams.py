@@ -16,7 +16,7 @@ from raftdjango.node.http.wire import HttpReply, exchange
 from raftdjango.node.transport import links, stream
 from raftdjango.node.transport.batches import cut, encode_batch
 from raftdjango.node.transport.calls import PROTOCOL
-from raftdjango.node.transport.port import Forward
+from raftdjango.node.transport.interface import Forward
 from raftdjango.node.transport.signing import frame_keys
 from raftdjango.node.transport.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
@@ -160,7 +160,7 @@ def too_long(peer: Peer) -> bytes:
 
 
 def of_another_cluster(peer: Peer) -> bytes:
-    peer.node.forming.has_formed(b"X" * 16, dict(peer.node.forming.nodes))
+    peer.node.roster.set_cluster(b"X" * 16, dict(peer.node.roster.nodes))
     digest = peer.caller.identity.nodes_digest
     told = NodeIdentity(cluster=b"Y" * 16, nodes_digest=digest)
     return peer.frame(encode_batch([HEARTBEAT]) + Batch(identity=told).SerializeToString())
@@ -241,10 +241,10 @@ def test_what_a_node_has_of_its_cluster_is_told_when_it_changes() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n1.transport.send("n2", HEARTBEAT)
             await await_until(lambda: n2.group.items, "the items")
-            n1.forming.has_formed(b"X" * 16, dict(n1.forming.nodes))
+            n1.roster.set_cluster(b"X" * 16, dict(n1.roster.nodes))
             n1.transport.send("n2", HEARTBEAT)
             await await_until(
-                lambda: n2.forming._reported_cluster == b"X" * 16, "news of the cluster"
+                lambda: n2.roster._reported_cluster == b"X" * 16, "news of the cluster"
             )
             assert len(n2.group.items) == 2
             assert not n1.group.cut_off

@@ -20,7 +20,7 @@ from raftcore.types import Entry, EntryKind
 from raftdjango.wire.peer_pb2 import MemberFacts
 from tests.api.nodes import make_node, running
 from tests.api.test_roster import bind
-from tests.cluster.harness import free_ports
+from tests.harness import free_ports
 from tests.waiting import await_until
 
 
@@ -217,13 +217,13 @@ def test_an_answer_without_the_secret_is_dropped() -> None:
 def test_forming_is_asked_before_anything_reaches_the_node() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            n2.forming.has_formed(b"X" * 16, dict(n2.forming.nodes))
+            n2.roster.set_cluster(b"X" * 16, dict(n2.roster.nodes))
             vote = RequestVote(1, "n1", 0, 0)
             n1.transport.send("n2", vote)
             n1.transport.send("n2", RequestVoteResponse(1, "n1", True))
             await await_until(lambda: n2.group.items, "the items")
             assert n2.group.items == [RequestVoteResponse(1, "n1", True)]
-            await await_until(lambda: not n1.forming.lets_out(vote), "news of the cluster")
+            await await_until(lambda: not n1.roster.lets_out(vote), "news of the cluster")
             n1.transport.send("n2", vote)
             assert not n1.transport._links["n2"].control._queue
 
@@ -267,13 +267,13 @@ def test_one_secretless_pair_on_loopback() -> None:
 def test_a_wiped_node_is_told_even_by_a_refusal(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            n1.forming.has_formed(b"X" * 16, dict(n1.forming.nodes))
-            bind(n1.forming, "n2", b"the former one..")
+            n1.roster.set_cluster(b"X" * 16, dict(n1.roster.nodes))
+            bind(n1.roster, "n2", b"the former one..")
             vote = RequestVote(1, "n2", 0, 0)
             n2.transport.send("n1", vote)
             await await_until(lambda: n2.group.cut_off, "the stream's end")
             assert not n1.group.items
-            await await_until(lambda: not n2.forming.lets_out(vote), "news of the cluster")
+            await await_until(lambda: not n2.roster.lets_out(vote), "news of the cluster")
 
     with caplog.at_level("WARNING", "raftdjango.node"):
         asyncio.run(main())
@@ -284,7 +284,7 @@ def test_nothing_of_a_wiped_node_is_believed_in_an_answer_either() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             loop = asyncio.get_running_loop()
-            bind(n1.forming, "n2", b"the former one..")
+            bind(n1.roster, "n2", b"the former one..")
             n2.group.on_arrival = lambda *_: loop.call_soon(
                 n2.transport.send, "n1", RequestVoteResponse(1, "n2", True)
             )
@@ -321,8 +321,8 @@ def test_a_vote_of_the_member_that_a_machine_was_before_does_not_count() -> None
 
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            rows = n1.forming.rows
-            n1.forming.has_members([rows["n1"], replace(rows["n2"], node_id="n2@0102")])
+            rows = n1.roster.rows
+            n1.roster.set_members([rows["n1"], replace(rows["n2"], node_id="n2@0102")])
             n2.transport.send("n1", RequestVoteResponse(1, "n2", True))
             n2.transport.send("n1", RequestVoteResponse(1, "n2@0102", True))
             await await_until(lambda: n1.group.items, "the items")

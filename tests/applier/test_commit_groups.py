@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdjango.applier import Applier, LogEntry
+from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.entries import (
     Barrier,
     BindIncarnation,
@@ -31,7 +32,6 @@ from raftdjango.entries import (
     encode_command,
     row_digest,
 )
-from raftdjango.sql.digests import tables_digest, user_tables
 from tests.applier.replica import PINS, Replica, sql
 
 if TYPE_CHECKING:

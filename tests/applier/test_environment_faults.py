@@ -19,7 +19,7 @@ from raftdjango.applier import (
     open_database,
 )
 from raftdjango.entries import Insert, Table, VerdictKind, WriteSet
-from raftdjango.system_tables.schema import foreign_tables, read_state
+from raftdjango.system_tables.schema import project_tables_and_views, read_state
 from raftdjango.testing.applier import VerificationFailed, expected_digest, verify_digest
 from tests.applier.replica import Replica, sql
 
@@ -97,7 +97,7 @@ def test_a_lock_held_by_another_process_is_waited_for(replica, tmp_path):
         yield
         waited.append("end")
 
-    node.applier = Applier(node.connection, waiting=waiting, patience_s=0.01)
+    node.applier = Applier(node.connection, waiting=waiting, lock_timeout_s=0.01)
     node.applier.prepare()
     entries = node.entries([node.command(Insert(T, (1, 1)))])
     other.execute("BEGIN IMMEDIATE")
@@ -150,12 +150,12 @@ def test_tables_of_another_format_are_refused(replica):
 def test_a_database_without_the_products_tables(tmp_path):
     connection = sqlite3.connect(tmp_path / "db.sqlite3", isolation_level=None)
     assert read_state(connection) is None
-    assert foreign_tables(connection) == []
+    assert project_tables_and_views(connection) == []
     connection.execute("CREATE TABLE theirs (x INTEGER PRIMARY KEY AUTOINCREMENT)")
     connection.execute("CREATE VIEW seen AS SELECT 1")
-    assert foreign_tables(connection) == ["seen", "theirs"]
+    assert project_tables_and_views(connection) == ["seen", "theirs"]
     Applier(connection).prepare()
-    assert foreign_tables(connection) == ["seen", "theirs"]
+    assert project_tables_and_views(connection) == ["seen", "theirs"]
     assert read_state(connection).applied_index == 0
     connection.close()
 

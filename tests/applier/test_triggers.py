@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdjango.applier import EnvironmentFault
+from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, MEET_CONDITION
 from raftdjango.entries import BlindDelete, BlindUpdate, Insert, Table, VerdictKind
-from raftdjango.sql.digests import tables_digest, user_tables
 from tests.applier.replica import Replica
 
 ITEM = Table("item", ("id", "body"), (0,))

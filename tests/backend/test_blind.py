@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftdjango.backends.sqlite3.blind.by_key import BlindTable
-from raftdjango.backends.sqlite3.capture.tables import read_spec
+from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.sql.values import bound_row
 from tests.backend.blind_models import (
     Colour,

@@ -8,7 +8,7 @@ import pytest
 from django.db import transaction
 from django.test import TransactionTestCase
 
-from raftdjango.applier.winners import ENTRIES_MAX, Winners
+from raftdjango.applier.conflict_winners import ENTRIES_MAX, ConflictWinners
 from raftdjango.entries import (
     Barrier,
     BlindDelete,
@@ -138,7 +138,7 @@ def command(*operations: Operation) -> bytes:
     ],
 )
 def test_any_change_of_the_row_may_have_won(operation: Operation) -> None:
-    winners = Winners()
+    winners = ConflictWinners()
     winners.note(3, command(operation), APPLIED)
     winners.note(4, command(BlindDelete(NOTES, ((8,),))), APPLIED)
     assert winners.find(5, LOST) == 3
@@ -154,7 +154,7 @@ def test_any_change_of_the_row_may_have_won(operation: Operation) -> None:
     ],
 )
 def test_what_did_not_change_it_has_not(operation: Operation) -> None:
-    winners = Winners()
+    winners = ConflictWinners()
     winners.note(3, command(operation), APPLIED)
     winners.note(4, encode_command(Command(b"p", 0, Barrier())), APPLIED)
     assert winners.find(5, LOST) == 0
@@ -162,7 +162,7 @@ def test_what_did_not_change_it_has_not(operation: Operation) -> None:
 
 def test_losers_and_later_entries_have_not_won() -> None:
     change = command(BlindDelete(NOTES, ((7,),)))
-    winners = Winners()
+    winners = ConflictWinners()
     winners.note(2, change, APPLIED)
     winners.note(3, change, LOST)
     winners.note(4, b"", None)
@@ -174,7 +174,7 @@ def test_losers_and_later_entries_have_not_won() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    winners = Winners()
+    winners = ConflictWinners()
     winners.note(1, command(BlindDelete(NOTES, ((7,),))), APPLIED)
     large = Insert(NOTES, ("x" * 20_000, 7))
     winners.note(2, command(large), APPLIED)

@@ -172,12 +172,12 @@ class TestFreshFile(TransactionTestCase):
 
     def test_opening_a_missing_file_leaves_nothing_that_a_node_would_refuse(self) -> None:
         from raftdjango.applier import Applier, open_database
-        from raftdjango.system_tables.schema import foreign_tables
+        from raftdjango.system_tables.schema import project_tables_and_views
 
         wrapper = self.wrapper("fresh-3.db")
         wrapper.introspection.table_names()
         with closing(open_database(wrapper.settings_dict["NAME"])) as node:
-            assert foreign_tables(node) == []
+            assert project_tables_and_views(node) == []
             Applier(node).prepare()
         assert "raftdjango_state" in wrapper.introspection.table_names()
         for ending in ("-wal", "-shm"):

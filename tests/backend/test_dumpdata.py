@@ -57,4 +57,4 @@ class TestDumpOfABackup(TestCase):
             # Where `default` is at home, tables that have moved are not.
             Group.objects.using("default").create(name="moved")
             assert dumped("default") == []
-            assert not ReplicatedRouter.copy
+            assert not ReplicatedRouter.dumped_alias

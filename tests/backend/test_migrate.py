@@ -17,10 +17,10 @@ from django.db import connection, migrations, transaction
 from django.db.models.signals import post_migrate, pre_migrate
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3 import migration_lock
-from raftdjango.backends.sqlite3.migration_lock import MigrationLease
 from raftdjango.entries import Statement, WriteSet, decode_command
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
+from raftdjango.management import migration_lock
+from raftdjango.management.migration_lock import MigrationLease
 from tests.backend.helpers import elsewhere, raw, together
 from tests.backend.models import Tag
 from tests.node.nodes import wait_until

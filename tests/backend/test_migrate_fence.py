@@ -13,10 +13,10 @@ from django.core.management import CommandError, call_command
 from django.db import connection, migrations, transaction
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3 import migration_lock
-from raftdjango.backends.sqlite3.migration_lock import MigrationLease
 from raftdjango.entries import MigrationLock, WriteSet, decode_command
 from raftdjango.exceptions import MigrationLockLost
+from raftdjango.management import migration_lock
+from raftdjango.management.migration_lock import MigrationLease
 from tests.backend.helpers import elsewhere, raw
 from tests.backend.models import Account, Booking
 from tests.node.nodes import wait_until

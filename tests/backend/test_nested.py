@@ -155,8 +155,8 @@ class TestOnlyReads(TestCase):
 class TestVerifyMode(TestCase):
     def test_a_lost_change_fails(self) -> None:
         """What capture misses is found by the applier."""
-        from raftdjango.testing.applier import VerificationFailed
         from raftdjango.backends.sqlite3.capture.journal import operations
+        from raftdjango.testing.applier import VerificationFailed
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(

@@ -16,7 +16,7 @@ from raftdjango.backends.sqlite3.blind.by_key import (
     BlindTable,
     insert_operation,
 )
-from raftdjango.backends.sqlite3.capture.tables import read_spec
+from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.sql.values import to_number
 
 if TYPE_CHECKING:

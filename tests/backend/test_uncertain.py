@@ -20,7 +20,6 @@ from django.test import Client, TestCase, TransactionTestCase
 from django.urls import path
 
 from raftdjango import exceptions
-from raftdjango.client.uncertain import Uncertain
 from raftdjango.exceptions import (
     CommitUncertain,
     ConstraintConflict,
@@ -29,6 +28,7 @@ from raftdjango.exceptions import (
 )
 from raftdjango.testing.faults import inject, unavailable, uncertain
 from raftdjango.transaction import resolve
+from raftdjango.wire.commit_token import CommitToken
 from tests.backend.helpers import elsewhere
 from tests.backend.models import Tag
 
@@ -97,8 +97,8 @@ def test_one_that_names_no_write_stays_unknown() -> None:
 @pytest.mark.parametrize("alias", ["default", "with-dash", "with space\n"])
 @pytest.mark.parametrize("cluster_id", [b"", b"\x01" * 16])
 def test_tokens_are_read_back(alias: str, cluster_id: bytes) -> None:
-    named = Uncertain(alias, b"\x02" * 24, 12345, cluster_id)
-    assert Uncertain.parse(str(named)) == named
+    named = CommitToken(alias, b"\x02" * 24, 12345, cluster_id)
+    assert CommitToken.parse(str(named)) == named
 
 
 @pytest.mark.parametrize("wrong", ["", "default", "zz-1--default", "ab-1-", None, 5])
@@ -109,7 +109,7 @@ def test_what_is_no_token(wrong: Any) -> None:
 
 def test_a_token_of_what_is_not_replicated() -> None:
     with pytest.raises((ValueError, ImproperlyConfigured), match="not replicated"):
-        resolve(str(Uncertain("plain", b"\x02" * 24, 12345)))
+        resolve(str(CommitToken("plain", b"\x02" * 24, 12345)))
 
 
 def write(request: HttpRequest) -> HttpResponse:

@@ -19,7 +19,7 @@ def sent(node, to):
     ]
 
 
-def gathering(voters="abc"):
+def batching(voters="abc"):
     """A leader whose followers have answered entry 2 in the order of their names."""
     node = leader(voters=voters, gather_ms=GATHER_MS)
     node.tick(node.now_ms + GATHER_MS)
@@ -38,13 +38,13 @@ def commit(node, follower):
 
 @pytest.mark.parametrize(("voters", "quick"), [("ab", "b"), ("abc", "b"), ("abcde", "bc")])
 def test_entries_go_at_once_to_the_quickest_majority_alone(voters, quick):
-    node = gathering(voters)
+    node = batching(voters)
     node.propose(b"x")
     assert "".join(each for each in voters[1:] if sent(node, each)) == quick
 
 
 def test_all_get_everything_within_the_interval():
-    node = gathering()
+    node = batching()
     began_ms = node.now_ms
     commit(node, "b")
     commit(node, "b")
@@ -55,7 +55,7 @@ def test_all_get_everything_within_the_interval():
 
 
 def test_another_follower_takes_the_place_of_a_quick_one_that_fails():
-    node = gathering()
+    node = batching()
     node.propose(b"x")
     node.tick()
     assert sent(node, "c") == [([3], 2)]
@@ -75,20 +75,20 @@ def test_another_follower_takes_the_place_of_a_quick_one_that_fails():
     ],
 )
 def test_nothing_is_held_back_that_is_waited_for(reason):
-    node = gathering()
+    node = batching()
     commit(node, "b")
     node.call(reason)
     assert sent(node, "c") == [([3], 3)]
 
 
 def test_a_membership_comes_with_the_present_commit_index():
-    node = gathering()
+    node = batching()
     node.call(lambda core, now: core.change_membership([AddLearner("d")], now))
     assert sent(node, "b") == sent(node, "c") == [([3], 2)]
 
 
 def test_an_idle_leader_wakes_for_heartbeats_alone():
-    node = gathering()
+    node = batching()
     node.tick()
     node.tick()
     assert node.core.next_timer() > node.now_ms + GATHER_MS

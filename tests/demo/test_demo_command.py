@@ -18,7 +18,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from demo_site.layout import BASE_DIR, Layout, current_layout, manage_command, save_layout
-from demo_site.processes import Record, Recorded, started_at, started_by_hand, wait_for_end
+from demo_site.processes import DemoProcess, ProcessList, started_at, started_by_hand, wait_for_end
 from demo_site.supervisor import Supervisor
 from tests.waiting import wait_until
 
@@ -130,7 +130,7 @@ class TestRefusals:
         assert "make demo-clean" in str(error)
 
     def test_demo_that_runs_already(self, folder: Path, sleeper: subprocess.Popen[bytes]) -> None:
-        Record(folder).save([Recorded.of("n1 node", sleeper.pid)])
+        ProcessList(folder).save([DemoProcess.of("n1 node", sleeper.pid)])
         error = self.refused()
         assert str(sleeper.pid) in str(error)
         assert "demo --stop" in str(error)
@@ -199,7 +199,7 @@ class TestStop:
     def test_left_behind_processes_are_ended(
         self, folder: Path, sleeper: subprocess.Popen[bytes]
     ) -> None:
-        Record(folder).save([Recorded.of("n1 node", sleeper.pid)])
+        ProcessList(folder).save([DemoProcess.of("n1 node", sleeper.pid)])
         assert "Stopped." in demo(stop=True)
         assert sleeper.wait(10) == -signal.SIGTERM
         assert not (folder / "processes.json").exists()
@@ -210,7 +210,7 @@ class TestStop:
         stranger = ["n1 node", sleeper.pid, "another start"]
         (folder / "processes.json").write_text(json.dumps([stranger]))
         assert "No demo is running." in demo(stop=True)
-        Recorded("n1 node", sleeper.pid, "another start").signal(signal.SIGKILL)
+        DemoProcess("n1 node", sleeper.pid, "another start").signal(signal.SIGKILL)
         assert sleeper.poll() is None
 
     def test_what_was_started_by_hand_is_ended(self, folder: Path, by_hand: ByHand) -> None:
@@ -240,7 +240,7 @@ class TestStop:
         child = os.fork()
         if child == 0:
             os._exit(0)
-        recorded = Recorded.of("zombie", child)
+        recorded = DemoProcess.of("zombie", child)
         assert wait_for_end([recorded], 30) == []
         os.waitpid(child, 0)
 

@@ -32,7 +32,7 @@ from raftdjango.entries.locked_rows import (
     decode_locked_rows,
     encode_locked_rows,
     is_write,
-    place_of,
+    pack_row_name,
     written,
 )
 
@@ -77,12 +77,12 @@ def at(room: object, row: object) -> LockedRow:
 def test_what_an_operation_writes(operation: Operation, expected: list[LockedRow]) -> None:
     found = written(command(operation), {"seat": [KEY, PLACE], "absent": [KEY]})
     assert found is not None
-    assert sorted(found) == sorted(map(place_of, expected))
+    assert sorted(found) == sorted(map(pack_row_name, expected))
 
 
 def test_a_key_of_several_columns_is_in_the_keys_order() -> None:
     found = written(command(Insert(PAIRS, ("text", "b", "a"))), {"pair": [KEY]})
-    assert found == [place_of(LockedRow("pair", (), ("a", "b")))]
+    assert found == [pack_row_name(LockedRow("pair", (), ("a", "b")))]
 
 
 def test_columns_that_the_write_set_does_not_have_are_not_found() -> None:
@@ -102,7 +102,7 @@ def test_many_rows_and_rows_beside_statements_are_known() -> None:
     inserts = [Insert(SEATS, (key, "A", key, 0)) for key in range(2000, 4000)]
     found = written(command(ddl, *deletes, *inserts), {"seat": [KEY]})
     assert found is not None
-    assert set(found) >= {place_of(seat(key)) for key in range(2000)}
+    assert set(found) >= {pack_row_name(seat(key)) for key in range(2000)}
     assert written(command(ddl), {"seat": [KEY]}) == []
 
 
@@ -124,7 +124,7 @@ def test_writes_are_known_by_their_first_bytes(proposal_id: bytes, expires_at_ms
 
 def test_locked_rows_keep_their_order() -> None:
     locks = [seat(1), seat(2), at("A", None), seat(3), LockedRow("pair", (), ("a", b"\0", 1.5))]
-    assert decode_locked_rows(encode_locked_rows(locks)) == list(map(place_of, locks))
+    assert decode_locked_rows(encode_locked_rows(locks)) == list(map(pack_row_name, locks))
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from contextlib import closing
 import pytest
 from django.utils.safestring import mark_safe
 
+from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.entries import MalformedCommand, pack_row, row_digest, unpack_row
 from raftdjango.entries.rows import pack_rows, rows_digest, unpack_rows
-from raftdjango.sql.digests import tables_digest, user_tables
 from raftdjango.sql.values import storage_row
 
 

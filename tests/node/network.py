@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
     from raftdjango.node.startup import OpenedGroup
-    from raftdjango.node.transport.port import PeerItem, Receiver
+    from raftdjango.node.transport.interface import PeerItem, Receiver
 
 
 class MemoryNetwork:
@@ -67,7 +67,7 @@ class MemoryTransport:
         self._group = opened.name
         self._node_id = opened.settings.node_id
         self._receiver = receiver
-        self.forming = opened.forming
+        self.roster = opened.roster
         self._queued: dict[str, list[PeerItem]] = {}
 
     async def start(self) -> None:
@@ -97,5 +97,5 @@ class MemoryTransport:
         if peer is None or not self._network.hears(self._node_id, to):
             self._receiver.on_undelivered(to, items)
             return
-        peer.forming.admit(self.forming.identity)
+        peer.roster.admit(self.roster.identity)
         peer._receiver.on_batch(self._node_id, items)

@@ -34,7 +34,7 @@ from tests.node.network import MemoryNetwork, MemoryNode
 from tests.waiting import wait_until
 
 GROUP = "default"
-PATIENCE_S = 30.0
+NODE_TIMEOUT_S = 30.0
 NOTES = Table("note", ("id", "text"), (0,))
 
 
@@ -48,7 +48,7 @@ class LoopThread:
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run on the loop; its result."""
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(NODE_TIMEOUT_S)
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call on the loop; its result."""
@@ -60,7 +60,7 @@ class LoopThread:
 
     def close(self) -> None:
         self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(PATIENCE_S)
+        self._thread.join(NODE_TIMEOUT_S)
         self.loop.close()
 
 
@@ -181,14 +181,14 @@ def run_sql(client: SocketClient, *statements: str) -> int:
     version = 0
     for sql in statements:
         write_set = WriteSet(0, (Statement(sql, (), pins),))
-        outcome = client.propose(*command(write_set, client=client), timeout_s=PATIENCE_S)
+        outcome = client.propose(*command(write_set, client=client), timeout_s=NODE_TIMEOUT_S)
         assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
         version = outcome.log_index
     return version
 
 
 def lease_keys(
-    client: SocketClient, count: int, *, timeout_s: float = PATIENCE_S, **options: Any
+    client: SocketClient, count: int, *, timeout_s: float = NODE_TIMEOUT_S, **options: Any
 ) -> range:
     """Ask for keys of notes, as workers of earlier releases do."""
     lease = worker_pb2.LeaseKeys(table="note", count=count, **options)
@@ -203,14 +203,18 @@ def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
             "rows": encode_locked_rows(LockedRow("note", (), (key,)) for key in keys)
         }
     else:
-        usual = {"longest_ms": 600_000, "patience_ms": int(1000 * PATIENCE_S), "holder": "a test"}
+        usual = {
+            "hold_limit_ms": 600_000,
+            "stall_timeout_ms": int(1000 * NODE_TIMEOUT_S),
+            "holder": "a test",
+        }
     return worker_pb2.LockRequest(proposal_id=token, **usual | options)
 
 
 def lock(client: SocketClient, token: bytes, *keys: int, **options: Any) -> worker_pb2.LockState:
     """Ask for notes or for the write lock, and stand in the queue until there is an answer."""
-    take, deadline = asking(token, *keys, **options), time.monotonic() + PATIENCE_S
-    while (state := client.lock(take, timeout_s=PATIENCE_S)).waiting:
+    take, deadline = asking(token, *keys, **options), time.monotonic() + NODE_TIMEOUT_S
+    while (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:
         assert time.monotonic() < deadline, state.why
     return state
 

@@ -13,17 +13,17 @@ from raftdjango.applier import Applied, EnvironmentFault, Locked
 from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
     APPLY_BATCH_ENTRIES_MAX,
-    APPLY_HERE_BYTES_MAX,
-    APPLY_HERE_ENTRIES_MAX,
-    APPLY_HERE_IN_A_ROW,
+    APPLY_INLINE_BYTES_MAX,
+    APPLY_INLINE_ENTRIES_MAX,
+    APPLY_INLINE_IN_A_ROW,
 )
 from raftdjango.node.raft.applier_runner import ApplierRunner
 from raftdjango.system_tables.schema import AppliedState
 from tests.node.loops import Clock, Loop
-from tests.node.nodes import PATIENCE_S
+from tests.node.nodes import NODE_TIMEOUT_S
 from tests.waiting import wait_until
 
-LARGE = b"x" * (APPLY_HERE_BYTES_MAX + 1)
+LARGE = b"x" * (APPLY_INLINE_BYTES_MAX + 1)
 
 
 def entry(index: int, data: bytes = b"x") -> Entry:
@@ -49,7 +49,7 @@ class Applier:
 
     def apply_batch(self, entries):
         self.batches.append([one.index for one in entries])
-        assert self.gate.wait(PATIENCE_S)
+        assert self.gate.wait(NODE_TIMEOUT_S)
         return self._apply(entries)
 
     def apply_at_once(self, entries):
@@ -104,7 +104,7 @@ class Applying:
     def end(self) -> bool:
         self.applier.gate.set()
         self.runner.stop()
-        return self.runner.join(PATIENCE_S)
+        return self.runner.join(NODE_TIMEOUT_S)
 
 
 @pytest.fixture
@@ -188,9 +188,9 @@ def test_nothing_is_applied_after_a_stop(applying):
 @pytest.mark.parametrize(
     ("count", "data", "here"),
     [
-        (APPLY_HERE_ENTRIES_MAX, b"x", 1),
-        (APPLY_HERE_ENTRIES_MAX + 1, b"x", 0),
-        (2, LARGE[: APPLY_HERE_BYTES_MAX // 2], 1),
+        (APPLY_INLINE_ENTRIES_MAX, b"x", 1),
+        (APPLY_INLINE_ENTRIES_MAX + 1, b"x", 0),
+        (2, LARGE[: APPLY_INLINE_BYTES_MAX // 2], 1),
         (2, LARGE, 0),
     ],
 )
@@ -243,7 +243,7 @@ def test_slow_work_goes_to_the_thread_and_comes_back_when_it_is_fast(applying):
 
 def test_the_thread_gets_a_turn_for_the_checkpoint(applying):
     applying.applier.gate.set()
-    last = 2 * APPLY_HERE_IN_A_ROW
+    last = 2 * APPLY_INLINE_IN_A_ROW
     for index in range(1, last + 1):
         applying.put(index)
         applying.hear(index)
@@ -251,7 +251,7 @@ def test_the_thread_gets_a_turn_for_the_checkpoint(applying):
     on_thread = [index for batch in applying.applier.batches for index in batch]
     assert len(on_thread) == 4
     assert on_thread[1] == on_thread[0] + 1, "what begins SQLite's log anew, too"
-    assert on_thread[2] == on_thread[0] + APPLY_HERE_IN_A_ROW
+    assert on_thread[2] == on_thread[0] + APPLY_INLINE_IN_A_ROW
 
 
 # -- on the thread ---------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from raftdjango.node.worker_socket import frames
 from raftdjango.wire import worker_pb2
 from tests.node.nodes import (
     GROUP,
-    PATIENCE_S,
+    NODE_TIMEOUT_S,
     Cluster,
     command,
     insert,
@@ -54,11 +54,11 @@ def test_a_client_outlives_its_node(cluster):
     answers: list = []
     proposal = command(insert(version, 1, "waited"), client=client)
     asking = threading.Thread(
-        target=lambda: answers.append(client.propose(*proposal, timeout_s=PATIENCE_S))
+        target=lambda: answers.append(client.propose(*proposal, timeout_s=NODE_TIMEOUT_S))
     )
     asking.start()
     cluster.start("n1")
-    asking.join(PATIENCE_S)
+    asking.join(NODE_TIMEOUT_S)
     assert answers[0].verdict.kind is VerdictKind.APPLIED
     assert cluster.rows("n1") == [(1, "waited")]
 
@@ -66,7 +66,7 @@ def test_a_client_outlives_its_node(cluster):
 def test_a_restarted_node_leaves_an_idle_client_no_doubt(cluster):
     """The broken connection is noticed before anything is sent over it."""
     client = cluster.client("n1")
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     cluster.crash("n1")
     with pytest.raises(ClusterUnavailable):
         client.propose(b"id", b"command", timeout_s=0.1)
@@ -74,7 +74,7 @@ def test_a_restarted_node_leaves_an_idle_client_no_doubt(cluster):
 
 def test_a_node_that_dies_with_the_proposal_leaves_doubt(cluster):
     client = cluster.client("n1")
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     group = cluster.nodes["n1"].groups[GROUP]
     # The disk takes its time, so that the proposal is under way when the node dies.
     group.log.put = lambda effect: None
@@ -91,7 +91,7 @@ def test_a_node_that_dies_with_the_proposal_leaves_doubt(cluster):
     asking.start()
     wait_until(lambda: len(group.proposals), "the proposal")
     cluster.crash("n1")
-    asking.join(PATIENCE_S)
+    asking.join(NODE_TIMEOUT_S)
     assert len(doubts) == 1
 
 
@@ -112,7 +112,7 @@ def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
     proposal = command(insert(version, 1, "later"), client=client)
     cluster.stop("n1")
     cluster.start("n1")
-    assert client.propose(*proposal, timeout_s=PATIENCE_S).verdict.kind is VerdictKind.APPLIED
+    assert client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is VerdictKind.APPLIED
 
 
 def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster):
@@ -137,16 +137,16 @@ def test_a_proposal_that_the_node_fails_to_check_is_sent_again(cluster):
 
 def test_a_forked_child_makes_a_connection_of_its_own(cluster):
     client = cluster.client("n1")
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     parents = client._stream
     client._stream._pid = -1  # as a child sees it
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     assert client._stream is not parents
 
 
 def test_an_interrupted_call_does_not_leave_its_answer_to_the_next(cluster, monkeypatch):
     client = cluster.client("n1")
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
 
     def interrupt(*arguments: object) -> None:
         raise KeyboardInterrupt
@@ -154,9 +154,9 @@ def test_an_interrupted_call_does_not_leave_its_answer_to_the_next(cluster, monk
     with monkeypatch.context() as patch:
         patch.setattr(client._stream, "_receive", interrupt)
         with pytest.raises(KeyboardInterrupt):
-            client.refresh(timeout_s=PATIENCE_S)
+            client.refresh(timeout_s=NODE_TIMEOUT_S)
     assert client._stream is None
-    assert client.status(timeout_s=PATIENCE_S)["node"] == "n1"
+    assert client.status(timeout_s=NODE_TIMEOUT_S)["node"] == "n1"
 
 
 def test_cluster_time_goes_on_without_asking(cluster):
@@ -184,7 +184,7 @@ def test_the_time_of_a_node_that_has_not_heard_a_leader_yet_is_not_counted_on(po
         hears, cluster.network.hears = cluster.network.hears, lambda *pair: name not in pair
         cluster.start(name)
         client = make()
-        client.status(timeout_s=PATIENCE_S)
+        client.status(timeout_s=NODE_TIMEOUT_S)
         client.close()
         cluster.network.hears = hears
         leaders_ms = cluster.client(leader).cluster_time_ms()
@@ -197,7 +197,7 @@ def test_the_time_of_a_node_that_has_not_heard_a_leader_yet_is_not_counted_on(po
 
 
 def test_status_is_json_over_the_channel(cluster):
-    status = cluster.client("n1").status(timeout_s=PATIENCE_S)
+    status = cluster.client("n1").status(timeout_s=NODE_TIMEOUT_S)
     assert json.loads(json.dumps(status)) == status
     assert status["queues"]["connections"] == 1
 
@@ -207,4 +207,4 @@ def test_an_expired_proposal_was_not_written(cluster):
     proposal = command(Barrier(), client=client, expires_in_ms=0)
     wait_until(lambda: client.cluster_time_ms() > decode_command(proposal[1]).expires_at_ms, "it")
     with pytest.raises(ClusterUnavailable, match="after its deadline"):
-        client.propose(*proposal, timeout_s=PATIENCE_S)
+        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)

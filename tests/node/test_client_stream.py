@@ -14,7 +14,7 @@ import pytest
 from raftdjango.client.stream import TIMEOUT_STEP_S, ConnectionLost, Stream
 from raftdjango.wire import worker_pb2
 
-PATIENCE_S = 20.0
+NODE_TIMEOUT_S = 20.0
 
 
 def frame(sequence: int, text: str = "") -> bytes:
@@ -44,7 +44,7 @@ class Node:
                     worker.sendall(piece)
 
     def close(self) -> None:
-        self.thread.join(PATIENCE_S)
+        self.thread.join(NODE_TIMEOUT_S)
         self.listener.close()
 
 
@@ -57,12 +57,12 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 @pytest.fixture
 def stream(node: Node, tmp_path: Path) -> Iterator[Stream]:
-    stream = Stream(tmp_path / "socket", time.monotonic() + PATIENCE_S)
+    stream = Stream(tmp_path / "socket", time.monotonic() + NODE_TIMEOUT_S)
     yield stream
     stream.close()
 
 
-def ask(stream: Stream, wait_s: float = PATIENCE_S) -> str:
+def ask(stream: Stream, wait_s: float = NODE_TIMEOUT_S) -> str:
     answer = stream.ask(worker_pb2.Request(), time.monotonic() + wait_s)
     return answer.status.json
 

@@ -7,15 +7,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcore.protocol import gathering
+from raftcore.protocol import batching
 from raftcore.types import Role
-from raftdjango.client.uncertain import Uncertain
 from raftdjango.entries import LEVEL, VerdictKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
 from raftdjango.node.group import HOUSEKEEPING_TICKS
+from raftdjango.wire.commit_token import CommitToken
 from tests.node.nodes import (
     GROUP,
-    PATIENCE_S,
+    NODE_TIMEOUT_S,
     Cluster,
     command,
     insert,
@@ -41,7 +41,7 @@ def followers(cluster: Cluster) -> list[str]:
     return [name for name in cluster.nodes if name != leader]
 
 
-def write(cluster: Cluster, client, key: int, *, timeout_s: float = PATIENCE_S):
+def write(cluster: Cluster, client, key: int, *, timeout_s: float = NODE_TIMEOUT_S):
     proposal = command(insert(cluster.version, key, f"note {key}"), client=client)
     outcome = client.propose(*proposal, timeout_s=timeout_s)
     assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
@@ -70,7 +70,7 @@ class Writer(threading.Thread):
 
     def finish(self) -> list[int]:
         self.done.set()
-        self.join(PATIENCE_S)
+        self.join(NODE_TIMEOUT_S)
         if self.error:
             raise self.error
         return self.acknowledged
@@ -123,14 +123,14 @@ def test_a_write_begun_on_a_cut_leader_ends_once_it_is_back(cluster):
     cluster.network.isolated.add(cut)
     ended: list = []
     asking = threading.Thread(
-        target=lambda: ended.append(client.propose(*proposal, timeout_s=PATIENCE_S))
+        target=lambda: ended.append(client.propose(*proposal, timeout_s=NODE_TIMEOUT_S))
     )
     asking.start()
     rest = [name for name in cluster.names if name != cut]
     cluster.leader(among=rest)
     write(cluster, cluster.client(rest[0]), 2)
     cluster.network.isolated.clear()
-    asking.join(PATIENCE_S)
+    asking.join(NODE_TIMEOUT_S)
     assert ended[0].verdict.kind is VerdictKind.APPLIED
     cluster.level()
     assert [key for key, _ in cluster.rows(cut)] == [1, 2]
@@ -139,7 +139,7 @@ def test_a_write_begun_on_a_cut_leader_ends_once_it_is_back(cluster):
 def test_without_a_majority_what_never_left_is_unavailable(cluster):
     alone = followers(cluster)[0]
     client = cluster.client(alone)
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     proposal = command(insert(cluster.version, 1, "never"), client=client)
     for name in cluster.names:
         if name != alone:
@@ -152,7 +152,7 @@ def test_without_a_majority_what_never_left_is_unavailable(cluster):
 def test_without_a_majority_what_was_appended_is_uncertain_and_resolves(cluster):
     leader = cluster.leader()
     client = cluster.client(leader)
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     proposal = command(insert(cluster.version, 1, "?"), client=client, expires_in_ms=2000)
     for name in followers(cluster):
         cluster.crash(name)
@@ -162,24 +162,24 @@ def test_without_a_majority_what_was_appended_is_uncertain_and_resolves(cluster)
     cluster.start(*(name for name in cluster.names if name != leader))
     cluster.leader()
     # Its entry was in the log of a leader that may have stayed or have been replaced.
-    resolved = uncertain.value.resolve(timeout_s=PATIENCE_S)
+    resolved = uncertain.value.resolve(timeout_s=NODE_TIMEOUT_S)
     assert resolved is bool(cluster.rows(leader))
-    token = Uncertain.parse(uncertain.value.token)
+    token = CommitToken.parse(uncertain.value.token)
     for name in cluster.names:
         elsewhere = cluster.client(name)
-        assert elsewhere.resolve(token, timeout_s=PATIENCE_S) is resolved, "on any machine"
+        assert elsewhere.resolve(token, timeout_s=NODE_TIMEOUT_S) is resolved, "on any machine"
     of_another = token._replace(cluster_id=bytes(16), proposal_id=bytes(24))
     with pytest.raises(ValueError, match="another cluster"):
-        client.resolve(of_another, timeout_s=PATIENCE_S)
+        client.resolve(of_another, timeout_s=NODE_TIMEOUT_S)
 
 
 def test_resolving_waits_for_what_may_still_be_proposed(cluster):
     client = cluster.client("n1")
     proposal = command(insert(cluster.version, 1, "?"), client=client)
-    uncertain = Uncertain(GROUP, proposal[0], decode_command(proposal[1]).expires_at_ms)
+    uncertain = CommitToken(GROUP, proposal[0], decode_command(proposal[1]).expires_at_ms)
     assert client.resolve(uncertain, timeout_s=0.2) is None
-    client.propose(*proposal, timeout_s=PATIENCE_S)
-    assert client.resolve(uncertain, timeout_s=PATIENCE_S) is True
+    client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
+    assert client.resolve(uncertain, timeout_s=NODE_TIMEOUT_S) is True
 
 
 def test_resolving_is_final_once_the_proposal_has_expired(cluster):
@@ -193,16 +193,16 @@ def test_resolving_is_final_once_the_proposal_has_expired(cluster):
             expires_at_ms + 1, group.state.core._node.now_ms
         )
     )
-    uncertain = Uncertain(GROUP, proposal_id, expires_at_ms)
-    assert client.resolve(uncertain, timeout_s=PATIENCE_S) is False
+    uncertain = CommitToken(GROUP, proposal_id, expires_at_ms)
+    assert client.resolve(uncertain, timeout_s=NODE_TIMEOUT_S) is False
     with pytest.raises(ClusterUnavailable, match="after its deadline"):
-        client.propose(proposal_id, data, timeout_s=PATIENCE_S)
+        client.propose(proposal_id, data, timeout_s=NODE_TIMEOUT_S)
 
 
 def test_a_proposal_repeated_under_its_id_is_written_once(cluster):
     proposal = command(insert(cluster.version, 1, "once"), client=cluster.client("n1"))
     outcomes = [
-        cluster.client(name).propose(*proposal, timeout_s=PATIENCE_S)
+        cluster.client(name).propose(*proposal, timeout_s=NODE_TIMEOUT_S)
         for name in ("n1", "n2", "n3", "n1")
     ]
     assert {outcome.verdict.kind for outcome in outcomes} == {VerdictKind.APPLIED}
@@ -214,7 +214,7 @@ def test_a_refresh_shows_what_was_committed_elsewhere(cluster):
     reader = cluster.client(followers(cluster)[0])
     for key in range(1, 20):
         written = write(cluster, cluster.client(cluster.leader()), key)
-        assert reader.refresh(timeout_s=PATIENCE_S) >= written.log_index
+        assert reader.refresh(timeout_s=NODE_TIMEOUT_S) >= written.log_index
         assert len(cluster.rows(followers(cluster)[0])) == key
 
 
@@ -271,16 +271,16 @@ def test_a_command_beyond_the_bound_is_too_large_at_every_gate():
             client = cluster.client(name)
             proposal = command(insert(0, 1, "x" * 2000), client=client)
             with pytest.raises(TransactionTooLarge, match=r"2[0-9]{3} bytes"):
-                client.propose(*proposal, timeout_s=PATIENCE_S)
+                client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
             client.transaction_bytes_max = 10_000  # as a worker with other settings has it
             with pytest.raises(TransactionTooLarge):
-                client.propose(*proposal, timeout_s=PATIENCE_S)
+                client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
 
 
 def test_status_tells_what_is_known_and_null_where_nothing_is(cluster):
     leader = cluster.leader()
     follower = followers(cluster)[0]
-    seen = cluster.client(leader).status(timeout_s=PATIENCE_S)
+    seen = cluster.client(leader).status(timeout_s=NODE_TIMEOUT_S)
     assert seen["node"] == seen["leader"] == leader
     assert seen["role"] == "leader"
     assert len(seen["cluster_id"]) == 32
@@ -294,7 +294,7 @@ def test_status_tells_what_is_known_and_null_where_nothing_is(cluster):
         if name not in (leader, follower):
             cluster.crash(name)
     wait_until(lambda: cluster.status(follower)["leader"] is None, "the loss of the leader")
-    alone = cluster.client(follower).status(timeout_s=PATIENCE_S)
+    alone = cluster.client(follower).status(timeout_s=NODE_TIMEOUT_S)
     assert alone["members_told_ms"] is None, "what an earlier leader said is worth nothing now"
     for member in alone["members"]:
         if member["id"] != follower:
@@ -347,7 +347,7 @@ def test_every_incarnation_is_bound_in_the_log(cluster):
 
     wait_until(bound, "three bindings")
     for node in cluster.nodes.values():
-        wait_until(lambda node=node: node.groups[GROUP].formation.is_complete, "completion")
+        wait_until(lambda node=node: node.groups[GROUP].bootstrap.is_complete, "completion")
 
 
 def test_everything_survives_a_crash_of_all(cluster):
@@ -367,7 +367,7 @@ def test_a_follower_whose_workers_write_gets_the_commit_at_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hurried = []
-    monkeypatch.setattr(gathering, "hurry", lambda node, member: hurried.append(member))
+    monkeypatch.setattr(batching, "hurry", lambda node, member: hurried.append(member))
     name = followers(cluster)[0]
     for key in range(1, 11):
         write(cluster, cluster.client(name), key)

@@ -15,7 +15,7 @@ from raftdjango.entries import VerdictKind
 from raftdjango.node import group, startup
 from raftdjango.node.members import levels
 from raftdjango.node.raft import compaction
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, command, insert, make_table
 from tests.waiting import wait_until
 
 SEGMENT_BYTES = 32 * 1024
@@ -26,7 +26,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Segments and limits of a size that tests can fill, and looks many times a second."""
     log = SimpleNamespace(open=partial(WriteAheadLog.open, segment_bytes=SEGMENT_BYTES))
     monkeypatch.setattr(startup, "WriteAheadLog", log)
-    monkeypatch.setattr(compaction, "LOG_GOES_BYTES", 2 * SEGMENT_BYTES)
+    monkeypatch.setattr(compaction, "LOG_COMPACT_BYTES", 2 * SEGMENT_BYTES)
     monkeypatch.setattr(compaction, "LOG_HELD_UP_BYTES", 4 * SEGMENT_BYTES)
     monkeypatch.setattr(group, "HOUSEKEEPING_TICKS", 2)
 
@@ -53,7 +53,7 @@ class Notes:
             self.written += 1
             note = insert(self.cluster.version, self.written, f"{self.written} ".ljust(1000, "x"))
             self.proposals.append(command(note, client=self.client, expires_in_ms=600_000))
-            outcome = self.client.propose(*self.proposals[-1], timeout_s=PATIENCE_S)
+            outcome = self.client.propose(*self.proposals[-1], timeout_s=NODE_TIMEOUT_S)
             assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
 
 
@@ -93,7 +93,7 @@ def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster: Cluster) -
     assert cluster.status("n1")["cluster_id"] == formed
     assert len(cluster.status("n1")["members"]) == 3
     # Its entry is gone; its verdict is not.
-    first = notes.client.propose(*notes.proposals[0], timeout_s=PATIENCE_S)
+    first = notes.client.propose(*notes.proposals[0], timeout_s=NODE_TIMEOUT_S)
     assert first.verdict.kind is VerdictKind.APPLIED
     notes.write(60)
     wait_for_compaction(cluster, beyond=max(before.values()))
@@ -165,7 +165,7 @@ def test_what_a_member_lacks_is_kept_unless_it_is_away(
     """Of entries of a megabyte."""
     store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * 2**20)
     nothing: Any = None
-    found = compaction.Compaction(
+    found = compaction.LogCompactor(
         nothing, store, sync_database=nothing, touch=nothing, on_failure=nothing
     )
     members = (

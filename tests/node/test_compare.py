@@ -15,7 +15,7 @@ import pytest
 from raftcore.types import Role
 from raftdjango.conf import Settings
 from raftdjango.node.verify import compare
-from raftdjango.node.verify.compare import Verifier, odd_tables
+from raftdjango.node.verify.compare import Verifier, diverging_tables
 from raftdjango.node.verify.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
 from raftdjango.wire.peer_pb2 import CopyPart
 
@@ -36,7 +36,7 @@ SAME, OTHER = {"a": "1", "b": "2"}, {"a": "1", "b": "3"}
     ],
 )
 def test_the_odd_one(mine: Any, said: Any, suspect: bool, odd: list[str]) -> None:
-    assert odd_tables(mine, said, suspect=suspect) == odd
+    assert diverging_tables(mine, said, suspect=suspect) == odd
 
 
 class Compared:
@@ -57,7 +57,7 @@ class Compared:
             proposed=[],
             opened=[],
         )
-        self.forming = SimpleNamespace(
+        self.roster = SimpleNamespace(
             members={"n1": 0, "n2": 0}, addresses=lambda name: (), is_left_out=False
         )
         self.now_ms = 1000
@@ -70,7 +70,7 @@ class Compared:
             database=self.folder / "db",
             group_dir=self.folder,
             settings=self.settings,
-            forming=self.forming,
+            roster=self.roster,
         )
         self.verifier = Verifier(
             self.group,
@@ -162,7 +162,7 @@ def test_a_write_by_hand_is_not_forgotten_before_all_releases_can_compare(node: 
 def test_an_only_node_is_right(node: Any) -> None:
     n = node()
     n.applier.on_foreign_write()
-    del n.forming.members["n2"]
+    del n.roster.members["n2"]
     assert n.verifier._compare(5, SAME) == []
 
 
@@ -238,10 +238,10 @@ def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
     n.again()
     n.now_ms += hour_ms
     assert due(1000) == 1
-    n.forming.members = {"n1": 0}
+    n.roster.members = {"n1": 0}
     assert due(hour_ms) == 0
     n.settings = replace(n.settings, verify_hours=0)
-    n.forming.members = {"n1": 0, "n2": 0}
+    n.roster.members = {"n1": 0, "n2": 0}
     n.again()
     assert due(100 * hour_ms) == 0
 
@@ -264,5 +264,5 @@ def test_a_node_that_will_not_reach_the_entry_says_so(node: Callable[..., Compar
     assert one.verifier.answer(asked) == CopyPart(), "it is only behind: ask again"
     one.group.applier_fault = "the file is damaged"
     assert "stopped applying: the file is damaged" in one.verifier.answer(asked).refusal
-    one.forming.is_left_out = True
+    one.roster.is_left_out = True
     assert "waits to be let in" in one.verifier.answer(asked).refusal

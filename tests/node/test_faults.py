@@ -18,7 +18,7 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.health import sqlite_lock_holder
 from raftdjango.node.process import RaftNode
 from tests.node.network import MemoryNode
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, command, insert, make_table
 from tests.waiting import wait_until
 
 
@@ -41,10 +41,10 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
 
     applier.apply_batch = applier.apply_at_once = fail
     with pytest.raises(CommitUncertain, match="disk I/O error"):
-        client.propose(*command(insert(version, 1, "x"), client=client), timeout_s=PATIENCE_S)
+        client.propose(*command(insert(version, 1, "x"), client=client), timeout_s=NODE_TIMEOUT_S)
     with pytest.raises(ClusterUnavailable, match="stopped applying: disk I/O error"):
-        client.propose(*command(insert(version, 2, "y"), client=client), timeout_s=PATIENCE_S)
-    status = client.status(timeout_s=PATIENCE_S)
+        client.propose(*command(insert(version, 2, "y"), client=client), timeout_s=NODE_TIMEOUT_S)
+    status = client.status(timeout_s=NODE_TIMEOUT_S)
     assert not status["ready"]
     assert "disk I/O error" in status["not_ready_reason"]
     # The cause is mended. Only a restart goes on, and with the very entry that failed.
@@ -53,7 +53,7 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
     cluster.crash("n1")
     cluster.start("n1")
     cluster.leader()
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     assert cluster.rows("n1") == [(1, "x")]
 
 
@@ -70,7 +70,7 @@ def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(cluster, monkeyp
         assert not status["ready"]
         assert "write lock is held by process" in status["not_ready_reason"]
         holder.execute("ROLLBACK")
-    assert uncertain.value.resolve(PATIENCE_S) is True
+    assert uncertain.value.resolve(NODE_TIMEOUT_S) is True
     wait_until(lambda: cluster.status("n1")["ready"], "readiness")
 
 
@@ -83,7 +83,7 @@ def test_a_stop_waits_for_what_is_under_way(cluster):
     with closing(sqlite3.connect(cluster.database("n1"), isolation_level=None)) as holder:
         holder.execute("BEGIN IMMEDIATE")
         asking = threading.Thread(
-            target=lambda: outcomes.append(client.propose(*proposal, timeout_s=PATIENCE_S))
+            target=lambda: outcomes.append(client.propose(*proposal, timeout_s=NODE_TIMEOUT_S))
         )
         asking.start()
         wait_until(lambda: len(group.proposals), "the proposal")
@@ -91,8 +91,8 @@ def test_a_stop_waits_for_what_is_under_way(cluster):
         stopping.start()
         wait_until(lambda: group.state.stopping, "the stop")
         holder.execute("ROLLBACK")
-    asking.join(PATIENCE_S)
-    stopping.join(PATIENCE_S)
+    asking.join(NODE_TIMEOUT_S)
+    stopping.join(NODE_TIMEOUT_S)
     assert outcomes[0].verdict.kind is VerdictKind.APPLIED
     assert "n1" not in cluster.nodes, "it was answered by the node that stopped"
 
@@ -113,9 +113,9 @@ def test_two_groups_live_in_one_process(monkeypatch):
             version = make_table(client)
             for key in range(number + 1):
                 proposal = command(insert(version, key, name), client=client)
-                outcome = client.propose(*proposal, timeout_s=PATIENCE_S)
+                outcome = client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
                 assert outcome.verdict.kind is VerdictKind.APPLIED
-            ids.add(client.status(timeout_s=PATIENCE_S)["cluster_id"])
+            ids.add(client.status(timeout_s=NODE_TIMEOUT_S)["cluster_id"])
             client.close()
             with closing(sqlite3.connect(database)) as connection:
                 rows = connection.execute("SELECT text FROM note").fetchall()
@@ -148,11 +148,11 @@ def test_a_folder_made_anew_is_no_longer_this_node():
         cluster.start()
         cluster.leader()
         for node in cluster.nodes.values():
-            wait_until(lambda node=node: node.groups[GROUP].formation.is_complete, "bindings")
-        forming = cluster.nodes["n1"].groups[GROUP].forming
-        assert forming.evicted == ""
-        forming.members["n1"] = replace(forming.members["n1"], incarnation=b"another incarnation")
-        assert "has taken the place of node" in forming.evicted
+            wait_until(lambda node=node: node.groups[GROUP].bootstrap.is_complete, "bindings")
+        roster = cluster.nodes["n1"].groups[GROUP].roster
+        assert roster.evicted == ""
+        roster.members["n1"] = replace(roster.members["n1"], incarnation=b"another incarnation")
+        assert "has taken the place of node" in roster.evicted
         status = cluster.status("n1")
         assert "has taken the place of node" in status["not_ready_reason"]
 

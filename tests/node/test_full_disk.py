@@ -15,9 +15,10 @@ import pytest
 from raftcore.storage.disk import Disk
 from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node import free_space, group, process, startup
+from raftdjango.node import group, process, startup
 from raftdjango.node.errors import StartRefused
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table
+from raftdjango.node.health import free_space
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, command, insert, make_table
 from tests.waiting import wait_until
 
 MIB = 1 << 20
@@ -78,7 +79,7 @@ def test_it_goes_on_by_itself_and_loses_nothing(
     def write(client: Any = others) -> None:
         key = len(written) + 1
         proposal = command(insert(version, key, text), client=client)
-        outcome = client.propose(*proposal, timeout_s=PATIENCE_S)
+        outcome = client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
         assert outcome.verdict.kind is VerdictKind.APPLIED
         written.append((key, text))
 
@@ -87,13 +88,13 @@ def test_it_goes_on_by_itself_and_loses_nothing(
     disk = OneDisk(cluster, name, monkeypatch)
     disk.fill(what)
     with pytest.raises(CommitUncertain, match="the disk is full") as uncertain:
-        own.propose(*command(insert(version, 1000, text), client=own), timeout_s=PATIENCE_S)
+        own.propose(*command(insert(version, 1000, text), client=own), timeout_s=NODE_TIMEOUT_S)
     for _ in range(5):
         write()
     says = f"the disk is full; it goes on by itself once 144 MiB are free in {cluster.folder}"
     with pytest.raises(ClusterUnavailable, match=f"Nothing was written: on node {name} {says}"):
         write(own)
-    status = own.status(timeout_s=PATIENCE_S)
+    status = own.status(timeout_s=NODE_TIMEOUT_S)
     assert not status["ready"]
     assert status["not_ready_reason"].startswith(says)
     assert cluster.leader([each for each in cluster.names if each != name]) != name
@@ -101,7 +102,7 @@ def test_it_goes_on_by_itself_and_loses_nothing(
     disk.make_room()
     wait_until(lambda: write() or cluster.status(name)["ready"], "the node to go on")
     write(own)
-    made = uncertain.value.resolve(PATIENCE_S)
+    made = uncertain.value.resolve(NODE_TIMEOUT_S)
     cluster.level()
     expected = written + [(1000, text)] * bool(made)
     assert made is not None
@@ -133,16 +134,16 @@ def test_a_disk_that_is_full_again_at_once(
     monkeypatch.setattr(process, "open_group", open_group)
     disk.fill("log")
     with pytest.raises(CommitUncertain, match="the disk is full"):
-        own.propose(*command(insert(version, 1, "x"), client=own), timeout_s=PATIENCE_S)
+        own.propose(*command(insert(version, 1, "x"), client=own), timeout_s=NODE_TIMEOUT_S)
     disk.refuses_log, disk.free = False, SIZE - 1
     wait_until(lambda: len(attempts) > 1, "attempts to open the group")
-    assert "it goes on by itself" in own.status(timeout_s=PATIENCE_S)["not_ready_reason"]
+    assert "it goes on by itself" in own.status(timeout_s=NODE_TIMEOUT_S)["not_ready_reason"]
     with pytest.raises(ClusterUnavailable, match="the disk is full"):
-        own.propose(*command(insert(version, 2, "x"), client=own), timeout_s=PATIENCE_S)
+        own.propose(*command(insert(version, 2, "x"), client=own), timeout_s=NODE_TIMEOUT_S)
 
     disk.make_room()
     wait_until(lambda: cluster.status(name)["ready"], "the node to go on")
-    own.propose(*command(insert(version, 3, "x"), client=own), timeout_s=PATIENCE_S)
+    own.propose(*command(insert(version, 3, "x"), client=own), timeout_s=NODE_TIMEOUT_S)
     cluster.level()
     assert cluster.rows(name)[-1] == (3, "x")
     assert not cluster.nodes[name].failure

@@ -10,7 +10,7 @@ from raftdjango.entries import LEVEL, VerdictKind
 from raftdjango.exceptions import ClusterUnavailable
 from tests.node.nodes import (
     GROUP,
-    PATIENCE_S,
+    NODE_TIMEOUT_S,
     Cluster,
     command,
     insert,
@@ -38,7 +38,7 @@ def pooled(cluster, database="n1"):
 def used(cluster):
     """Return a client that has made a request."""
     client = pooled(cluster)
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     return client
 
 
@@ -51,22 +51,26 @@ def left(cluster):
 
 
 def wait_for_connections(cluster, count):
-    channel = cluster.nodes["n1"].groups[GROUP].channel
-    wait_until(lambda: len(channel) == count, f"{count} connections")
+    worker_socket = cluster.nodes["n1"].groups[GROUP].worker_socket
+    wait_until(lambda: len(worker_socket) == count, f"{count} connections")
 
 
 def test_the_next_client_goes_on_with_connection_level_and_time(cluster):
     first = pooled(cluster)
     version = make_table(first)
-    wait_until(lambda: first.refresh(timeout_s=PATIENCE_S) and first.level() == LEVEL, "the level")
+    wait_until(
+        lambda: first.refresh(timeout_s=NODE_TIMEOUT_S) and first.level() == LEVEL, "the level"
+    )
     stream, time_ms = first._stream, first.cluster_time_ms()
     first.close()
     second = pooled(cluster)
     assert second.level() == LEVEL
     assert second.cluster_time_ms() >= time_ms
-    outcome = second.propose(*command(insert(version, 1, "a"), client=second), timeout_s=PATIENCE_S)
+    outcome = second.propose(
+        *command(insert(version, 1, "a"), client=second), timeout_s=NODE_TIMEOUT_S
+    )
     assert (outcome.verdict.kind, second._stream) == (VerdictKind.APPLIED, stream)
-    first.refresh(timeout_s=PATIENCE_S)
+    first.refresh(timeout_s=NODE_TIMEOUT_S)
     assert first._stream is not stream, "two clients never share one"
     first.close()
     second.close()
@@ -75,7 +79,7 @@ def test_the_next_client_goes_on_with_connection_level_and_time(cluster):
 @pytest.mark.parametrize("keys", [(1,), ()], ids=["rows", "write lock"])
 def test_closing_ends_locks(cluster, keys):
     client, token = pooled(cluster), proposal_ids.next()
-    assert lock(client, token, *keys).begun
+    assert lock(client, token, *keys).granted
     client.close()
     locks = cluster.nodes["n1"].groups[GROUP].locks
     wait_until(lambda: token not in locks, "the end of the locks")
@@ -91,7 +95,7 @@ def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(cluster):
 def test_a_client_of_another_file_is_still_refused(cluster):
     left(cluster)
     with pytest.raises(ClusterUnavailable, match="uses database file"):
-        pooled(cluster, "other").refresh(timeout_s=PATIENCE_S)
+        pooled(cluster, "other").refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("why", ["forked", "old"])

@@ -11,13 +11,13 @@ import pytest
 from raftcore.effects import Persist
 from raftcore.storage import LogFailed, MemoryLog
 from raftcore.types import Entry, EntryKind, HardState
-from raftdjango.node.limits import LOG_HERE_BYTES_MAX, LOG_HERE_ENTRIES_MAX, LOG_HERE_S
+from raftdjango.node.limits import LOG_INLINE_BYTES_MAX, LOG_INLINE_ENTRIES_MAX, LOG_INLINE_S
 from raftdjango.node.raft.log_writer import LogWriter
 from tests.node.loops import Clock, Loop
-from tests.node.nodes import PATIENCE_S
+from tests.node.nodes import NODE_TIMEOUT_S
 from tests.waiting import wait_until
 
-LARGE = b"x" * (LOG_HERE_BYTES_MAX + 1)
+LARGE = b"x" * (LOG_INLINE_BYTES_MAX + 1)
 
 
 class GatedLog(MemoryLog):
@@ -32,7 +32,7 @@ class GatedLog(MemoryLog):
         self.here = 0
         """Syncs on the test's own thread, which is the loop's."""
         self.failure: Exception | None = None
-        self.room = LOG_HERE_BYTES_MAX
+        self.room = LOG_INLINE_BYTES_MAX
 
     def has_room(self, data_bytes: int) -> bool:
         return data_bytes <= self.room
@@ -42,7 +42,7 @@ class GatedLog(MemoryLog):
         if threading.current_thread() is threading.main_thread():
             self.here += 1
         else:
-            assert self.gate.wait(PATIENCE_S)
+            assert self.gate.wait(NODE_TIMEOUT_S)
         self.clock.time += self.took_s
         if self.failure:
             raise self.failure
@@ -81,7 +81,7 @@ class Logged:
 
     def end(self) -> bool:
         self.writer.stop()
-        return self.writer.join(PATIENCE_S)
+        return self.writer.join(NODE_TIMEOUT_S)
 
 
 @pytest.fixture
@@ -136,9 +136,9 @@ def test_nothing_is_written_that_is_put_after_a_stop(logged):
 @pytest.mark.parametrize(
     ("count", "data", "here"),
     [
-        (LOG_HERE_ENTRIES_MAX, b"x", 1),
-        (LOG_HERE_ENTRIES_MAX + 1, b"x", 0),
-        (2, LARGE[: LOG_HERE_BYTES_MAX // 2], 1),
+        (LOG_INLINE_ENTRIES_MAX, b"x", 1),
+        (LOG_INLINE_ENTRIES_MAX + 1, b"x", 0),
+        (2, LARGE[: LOG_INLINE_BYTES_MAX // 2], 1),
         (2, LARGE, 0),
     ],
 )
@@ -205,7 +205,7 @@ def test_a_slow_disk_goes_to_the_thread_and_comes_back_when_it_is_fast(logged):
 
 def test_a_disk_that_is_never_quick_is_the_threads(logged):
     logged.store.gate.set()
-    logged.store.took_s = LOG_HERE_S * 2
+    logged.store.took_s = LOG_INLINE_S * 2
     for ticket in range(1, 101):
         logged.put(ticket)
         logged.hear(ticket)

@@ -28,11 +28,11 @@ from raftdjango.node.data_dir import why_it_ended
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.group import Group
 from raftdjango.node.legacy_workers import SHARED_FILE
+from raftdjango.node.members.versions import versions
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.snapshots import receive
 from raftdjango.node.snapshots.receive import SnapshotReceiver
 from raftdjango.node.snapshots.uploaded import keep
-from raftdjango.node.versions import versions
 from raftdjango.wire.peer_pb2 import CopyPart, Join
 from tests.api.machines import GROUP, Machines, free_urls, on_machines
 from tests.harness import applied_index, dump
@@ -581,7 +581,7 @@ def test_a_removed_node_ends_however_far_its_own_database_is_behind(
     group = SimpleNamespace(
         opened=SimpleNamespace(identity=SimpleNamespace(cluster_id=cluster_id)),
         state=SimpleNamespace(leader=leader, applied_index=5),
-        forming=SimpleNamespace(removed="removed"),
+        roster=SimpleNamespace(removed="removed"),
         _fail_node=told.append,
     )
     Group._on_not_member(group, theirs)
@@ -598,12 +598,12 @@ def test_a_machine_that_waits_to_be_let_in_says_so_once(
         await machines.wipe("n3")
         await machines.start("n3")
         group = machines.nodes["n3"].groups[GROUP]
-        await until(lambda: group.forming.is_left_out)
+        await until(lambda: group.roster.is_left_out)
         await until(lambda: "manage.py raftctl replace n3" in caplog.text)
         assert "no cluster" in group.verifier.answer(CopyPart(resync=True)).refusal
         caplog.clear()
         for leader in ("n1", None, "n2", None):
-            group.consensus._on_role(RoleChanged(Role.FOLLOWER, 100, leader))
+            group.raft_loop._on_role(RoleChanged(Role.FOLLOWER, 100, leader))
         assert not [each for each in caplog.records if "in term 100" in each.getMessage()]
 
     with caplog.at_level("INFO", logger="raftdjango.node"):

@@ -27,7 +27,7 @@ from raftdjango.conf import Settings
 from raftdjango.entries import VerdictKind
 from tests.harness import ROOT, Process, free_ports
 from tests.harness.forked import run_module
-from tests.node.nodes import PATIENCE_S, command, insert, make_table
+from tests.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
 from tests.waiting import wait_until
 
 
@@ -78,14 +78,14 @@ class Machine:
         """Send a signal and wait for the exit code."""
         assert self.process is not None
         self.process.send_signal(number)
-        return self.process.wait(PATIENCE_S)
+        return self.process.wait(NODE_TIMEOUT_S)
 
     def run(self, *arguments: str, **settings: Any) -> subprocess.CompletedProcess[str]:
         """Run a raftnode to its end."""
         with tempfile.TemporaryFile("w+") as errors:
             process = self.launch(arguments, settings, stdout=subprocess.DEVNULL, stderr=errors)
             try:
-                code = process.wait(PATIENCE_S)
+                code = process.wait(NODE_TIMEOUT_S)
             finally:
                 process.kill()
             errors.seek(0)
@@ -130,7 +130,7 @@ def machine() -> Iterator[Machine]:
 
 def write(client: SocketClient, version: int, key: int) -> None:
     proposal = command(insert(version, key, "x"), client=client)
-    outcome = client.propose(*proposal, timeout_s=PATIENCE_S)
+    outcome = client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
     assert outcome.verdict.kind is VerdictKind.APPLIED
 
 
@@ -158,7 +158,7 @@ def test_nothing_acknowledged_is_lost_by_kill_9_and_writers_wait(machine):
     count = len(acknowledged)
     wait_until(lambda: len(acknowledged) > count, "a write after the restart")
     enough.set()
-    thread.join(PATIENCE_S)
+    thread.join(NODE_TIMEOUT_S)
     assert machine.keys() == acknowledged
 
 
@@ -185,10 +185,10 @@ def test_lines_of_the_log_have_date_and_time_in_utc_whatever_the_time_zone(machi
 
 def test_started_again_it_is_the_same_cluster(machine):
     machine.start()
-    before = machine.client().status(timeout_s=PATIENCE_S)["cluster_id"]
+    before = machine.client().status(timeout_s=NODE_TIMEOUT_S)["cluster_id"]
     machine.end(signal.SIGTERM)
     machine.start()
-    assert machine.client().status(timeout_s=PATIENCE_S)["cluster_id"] == before
+    assert machine.client().status(timeout_s=NODE_TIMEOUT_S)["cluster_id"] == before
 
 
 def test_a_second_raftnode_on_the_same_directory_is_refused(machine):
@@ -196,7 +196,7 @@ def test_a_second_raftnode_on_the_same_directory_is_refused(machine):
     assert machine.process is not None
     line = machine.refusal()
     assert f"Another raftnode (process {machine.process.pid}) runs on this data dir" in line
-    machine.client().refresh(timeout_s=PATIENCE_S)
+    machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 def test_a_socket_left_by_a_dead_node_is_replaced(machine):
@@ -204,7 +204,7 @@ def test_a_socket_left_by_a_dead_node_is_replaced(machine):
     machine.end(signal.SIGKILL)
     assert (machine.data_dir / "default" / "node.sock").exists()
     machine.start()
-    machine.client().refresh(timeout_s=PATIENCE_S)
+    machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 def test_a_lost_database_is_made_again_from_the_log(machine):
@@ -216,7 +216,7 @@ def test_a_lost_database_is_made_again_from_the_log(machine):
     for path in machine.folder.glob("db.sqlite3*"):
         path.unlink()
     machine.start()
-    machine.client().refresh(timeout_s=PATIENCE_S)
+    machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
     assert machine.keys() == [1, 2, 3]
 
 
@@ -317,20 +317,20 @@ def test_health_is_503_with_the_reason_while_the_node_cannot_apply(machine):
     client = machine.client()
     version = make_table(client)
     url = machine.url + "/raft/v1/health/ready"
-    assert requests.get(url, timeout=PATIENCE_S).status_code == 200
+    assert requests.get(url, timeout=NODE_TIMEOUT_S).status_code == 200
     writer = threading.Thread(target=write, args=(client, version, 1))
     with closing(sqlite3.connect(machine.database, isolation_level=None)) as intruder:
         intruder.execute("BEGIN IMMEDIATE")
         writer.start()
 
         def refusal() -> dict[str, str] | None:
-            answer = requests.get(url, timeout=PATIENCE_S)
+            answer = requests.get(url, timeout=NODE_TIMEOUT_S)
             return answer.json() if answer.status_code == 503 else None
 
         told = wait_until(refusal, "a node that is not ready")
         assert "the database's write lock is held by" in told["detail"]
         assert told["leader"] == "n1", "it leads, and yet is not ready"
-    writer.join(PATIENCE_S)
+    writer.join(NODE_TIMEOUT_S)
     wait_until(lambda: refusal() is None, "readiness")
 
 
@@ -350,7 +350,7 @@ def test_a_log_that_cannot_be_written_stops_the_node_with_a_message(machine):
     assert limit.returncode == 0
     with pytest.raises(Exception, match=r"may or may not|raftnode"):
         client.propose(*command(insert(version, 1, "x"), client=client), timeout_s=2.0)
-    assert machine.process.wait(PATIENCE_S) == 1
+    assert machine.process.wait(NODE_TIMEOUT_S) == 1
     assert "The log of group default could not be written" in machine.log()
     machine.start()
     write(machine.client(), version, 2)
@@ -359,12 +359,12 @@ def test_a_log_that_cannot_be_written_stops_the_node_with_a_message(machine):
 def test_a_signal_handler_that_uses_a_waiting_connection_does_not_hang(machine):
     machine.start()
     client = machine.client()
-    client.status(timeout_s=PATIENCE_S)
+    client.status(timeout_s=NODE_TIMEOUT_S)
     read, errors = client._stream._read, []
 
     def handler(*_):
         with pytest.raises(OperationalError, match="signal handler") as caught:
-            client.status(timeout_s=PATIENCE_S)
+            client.status(timeout_s=NODE_TIMEOUT_S)
         errors.append(caught.value)
         client.close()
 
@@ -378,7 +378,7 @@ def test_a_signal_handler_that_uses_a_waiting_connection_does_not_hang(machine):
         assert make_table(client)
         read, client._stream._read = client._stream._read, interrupted
         with pytest.raises(OperationalError, match="signal handler"):
-            client.refresh(timeout_s=PATIENCE_S)
+            client.refresh(timeout_s=NODE_TIMEOUT_S)
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert len(errors) == 2

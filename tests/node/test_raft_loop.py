@@ -12,7 +12,7 @@ from raftcore.effects import Apply, Persist, ReadReady, RoleChanged, Send
 from raftcore.errors import InvariantViolation
 from raftcore.types import Entry, EntryKind, Role
 from raftdjango.node.raft import group_commit
-from raftdjango.node.raft.loop import Consensus
+from raftdjango.node.raft.loop import RaftLoop
 
 
 class Core:
@@ -55,7 +55,7 @@ class Core:
 
 
 class Driver:
-    """A consensus loop whose surroundings are lists."""
+    """A Raft loop whose surroundings are lists."""
 
     def __init__(self) -> None:
         self.core = Core()
@@ -69,7 +69,7 @@ class Driver:
         self.roles: list = []
         self.reads: list = []
         self.failures: list = []
-        self.consensus = Consensus(
+        self.raft_loop = RaftLoop(
             self.core,
             asyncio.get_running_loop(),
             persist=self.persists.append,
@@ -77,7 +77,7 @@ class Driver:
             flush=lambda: self.flushed.append((len(self.sent), len(self.persists))),
             apply=self.applies.append,
             compact=self.compactions.append,
-            on_lacking=self.lacking.append,
+            on_snapshot_needed=self.lacking.append,
             on_role=self.roles.append,
             on_reads=self.reads.append,
             on_failure=self.failures.append,
@@ -85,7 +85,7 @@ class Driver:
 
     async def turn(self, *effects) -> None:
         self.core.effects += effects
-        self.consensus.touch()
+        self.raft_loop.touch()
         await asyncio.sleep(0)
 
 
@@ -110,7 +110,7 @@ def on_loop(test):
 async def test_a_send_waits_for_its_ticket_and_others_do_not(driver):
     await driver.turn(Persist(None, (entry(1),), 1), Send("a", "vote", 1), Send("b", "append", 0))
     assert driver.sent == [("b", "append")]
-    driver.consensus.persisted(1)
+    driver.raft_loop.persisted(1)
     assert driver.sent == [("b", "append"), ("a", "vote")]
 
 
@@ -119,14 +119,14 @@ async def test_what_is_sent_leaves_before_this_node_begins_to_write(driver):
     await driver.turn(Persist(None, (entry(1),), 1), Send("a", "append", 0), Send("b", "vote", 1))
     assert driver.flushed == [(1, 0)], "with the send, before the write"
     assert len(driver.persists) == 1
-    driver.consensus.persisted(1)
+    driver.raft_loop.persisted(1)
     assert driver.flushed == [(1, 0), (2, 1)], "an acknowledgement need not wait for a turn"
 
 
 @on_loop
 async def test_a_change_of_role_is_told_before_entries_are_applied(driver):
     """Else a proposal that has lost its place would be sent to the former leader."""
-    driver.consensus._apply = lambda entries: driver.applies.append(len(driver.roles))
+    driver.raft_loop._apply = lambda entries: driver.applies.append(len(driver.roles))
     await driver.turn(Apply((entry(1),), 0), RoleChanged(Role.FOLLOWER, 2, "b"))
     assert driver.applies == [1]
 
@@ -140,33 +140,33 @@ async def steps_after(driver, feed) -> int:
 
 @on_loop
 async def test_waiting_proposals_are_appended_in_the_step_that_follows_a_commit(driver):
-    consensus, core = driver.consensus, driver.core
+    raft_loop, core = driver.raft_loop, driver.core
 
     def append():
         core.last_index += 1
         core.effects.append(Persist(None, (entry(core.last_index),), core.last_index))
-        consensus.touch()
+        raft_loop.touch()
 
-    propose = partial(consensus.group_commit.add, append, 100)
+    propose = partial(raft_loop.group_commit.add, append, 100)
     with mock.patch.multiple(group_commit, WAIT_PER_WRITER_S=600, WAIT_S_MAX=600):
         assert [await steps_after(driver, propose) for _ in range(2)] == [1, 0]
         core.commit_index = 1
-        assert await steps_after(driver, partial(consensus.receive, "acknowledgement")) == 1
+        assert await steps_after(driver, partial(raft_loop.receive, "acknowledgement")) == 1
     assert [each.ticket for each in driver.persists] == [1, 2]
     assert await steps_after(driver, lambda: None) == 0
 
 
 @on_loop
 async def test_disk_and_applier_bring_a_step_only_if_something_waits_for_them(driver):
-    consensus, core = driver.consensus, driver.core
-    persisted, applied = partial(consensus.persisted, 1), partial(consensus.applied, 0)
+    raft_loop, core = driver.raft_loop, driver.core
+    persisted, applied = partial(raft_loop.persisted, 1), partial(raft_loop.applied, 0)
     assert [await steps_after(driver, each) for each in (persisted, applied)] == [0, 0]
     core.commit_index = 1
     assert [await steps_after(driver, each) for each in (persisted, applied)] == [1, 1]
     await driver.turn(Apply((entry(1),), 0))
     core.role = Role.CANDIDATE
     assert await steps_after(driver, persisted) == 1, "its own vote may decide"
-    await steps_after(driver, consensus.read_index)
+    await steps_after(driver, raft_loop.read_index)
     assert await steps_after(driver, applied) == 1
     await driver.turn(ReadReady(1, 1))
     assert await steps_after(driver, applied) == 0
@@ -175,16 +175,16 @@ async def test_disk_and_applier_bring_a_step_only_if_something_waits_for_them(dr
 @on_loop
 async def test_a_later_ticket_covers_earlier_ones_and_not_the_reverse(driver):
     await driver.turn(Send("a", "one", 1), Send("a", "three", 3), Send("a", "two", 2))
-    driver.consensus.persisted(2)
+    driver.raft_loop.persisted(2)
     assert [message for _, message in driver.sent] == ["one", "two"]
-    driver.consensus.persisted(3)
+    driver.raft_loop.persisted(3)
     assert [message for _, message in driver.sent] == ["one", "two", "three"]
 
 
 @on_loop
 async def test_many_inputs_of_one_turn_are_one_batch(driver):
     for message in range(100):
-        driver.consensus.receive(message)
+        driver.raft_loop.receive(message)
     await asyncio.sleep(0)
     assert driver.core.heard == list(range(100))
     assert driver.core.taken == 1
@@ -211,7 +211,7 @@ async def test_a_broken_promise_of_the_protocol_stops_the_loop(driver):
     await driver.turn()
     assert isinstance(driver.failures[0], InvariantViolation)
     driver.core.error = None
-    driver.consensus.receive("more")
+    driver.raft_loop.receive("more")
     await driver.turn(Send("a", "vote", 0))
     assert driver.sent == []
     assert driver.core.heard == []
@@ -227,7 +227,7 @@ def test_an_effect_that_is_not_carried_out_stops_the_loop(name):
         def fail(*arguments):
             raise RuntimeError("no")
 
-        setattr(driver.consensus, name, fail)
+        setattr(driver.raft_loop, name, fail)
         role = RoleChanged(Role.LEADER, 2, "me")
         await driver.turn(Send("a", "vote", 0), Persist(None, (), 1), Apply((entry(1),), 0), role)
         assert len(driver.failures) == 1
@@ -241,8 +241,8 @@ def test_what_waited_for_the_disk_and_is_not_carried_out_stops_the_loop():
     async def made() -> None:
         driver = Driver()
         await driver.turn(Send("a", "vote", 1))
-        driver.consensus._send = lambda to, message: 1 / 0
-        driver.consensus.persisted(1)
+        driver.raft_loop._send = lambda to, message: 1 / 0
+        driver.raft_loop.persisted(1)
         assert len(driver.failures) == 1
 
     asyncio.run(made())
@@ -257,7 +257,7 @@ def test_an_error_in_any_input_stops_the_loop(name):
             raise InvariantViolation("no")
 
         setattr(driver.core, name, fail)
-        getattr(driver.consensus, name)(1)
+        getattr(driver.raft_loop, name)(1)
         await driver.turn(Send("a", "vote", 0))
         assert len(driver.failures) == 1
         assert driver.sent == []

@@ -18,7 +18,7 @@ from raftdjango.node.raft.reads import LEGACY_LEADER_S, IndexReads
 from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.transport.links import CONTROL
 from raftdjango.wire.peer_pb2 import Batch
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, make_table
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, make_table
 from tests.node.test_cluster import followers, write
 from tests.waiting import wait_until
 
@@ -261,7 +261,7 @@ def cluster() -> Iterator[Cluster]:
         cluster.leader()
         cluster.version = make_table(cluster.client("n1"))
         for node in cluster.nodes.values():
-            wait_until(lambda node=node: node.groups[GROUP].formation.is_complete, "completion")
+            wait_until(lambda node=node: node.groups[GROUP].bootstrap.is_complete, "completion")
         cluster.level()
         yield cluster
 
@@ -272,10 +272,10 @@ def test_a_refresh_shows_what_was_committed_elsewhere_and_writes_nothing(cluster
     term = cluster.status(reader)["term"]
     for key in range(1, 20):
         written = write(cluster, writer, key)
-        assert client.refresh(timeout_s=PATIENCE_S) == written.log_index
+        assert client.refresh(timeout_s=NODE_TIMEOUT_S) == written.log_index
         assert len(cluster.rows(reader)) == key
     for name in cluster.names:
-        assert cluster.client(name).refresh(timeout_s=PATIENCE_S) == written.log_index
+        assert cluster.client(name).refresh(timeout_s=NODE_TIMEOUT_S) == written.log_index
     status = cluster.status(cluster.leader())
     # A leader that was elected meanwhile, on a busy machine, has written one entry.
     assert status["last_index"] - written.log_index <= status["term"] - term
@@ -291,7 +291,7 @@ def test_a_leader_that_was_cut_off_says_nothing_before_it_has_heard_of_what_othe
         client.refresh(timeout_s=0.2)
     assert cluster.rows(cut) == []
     cluster.network.isolated.clear()
-    client.refresh(timeout_s=PATIENCE_S)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
     assert cluster.rows(cut) == [(1, "note 1")]
 
 
@@ -308,7 +308,7 @@ def test_reads_that_wait_are_told_of_in_the_status(cluster):
     asking = threading.Thread(target=ask)
     asking.start()
     wait_until(lambda: cluster.status(alone)["queues"]["reads"] == 1, "the read to wait")
-    asking.join(PATIENCE_S)
+    asking.join(NODE_TIMEOUT_S)
     assert cluster.status(alone)["queues"]["reads"] == 0
 
 
@@ -316,16 +316,16 @@ def test_a_refresh_outlives_the_loss_of_the_leader(cluster):
     lost = cluster.leader()
     client = cluster.client(followers(cluster)[0])
     cluster.crash(lost)
-    assert client.refresh(timeout_s=PATIENCE_S)
+    assert client.refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 def test_a_leader_that_does_not_understand_is_asked_by_an_entry(cluster):
     leader, reader = cluster.leader(), followers(cluster)[0]
     group = cluster.nodes[leader].groups[GROUP]
     wait_until(lambda: group.state.level == LEVEL, "the entry that raises the level")
-    receive = group.consensus.receive
-    group.consensus.receive = lambda message: (
+    receive = group.raft_loop.receive
+    group.raft_loop.receive = lambda message: (
         None if isinstance(message, ReadIndex) else receive(message)
     )
     before = cluster.status(leader)["last_index"]
-    assert cluster.client(reader).refresh(timeout_s=PATIENCE_S) == before + 1
+    assert cluster.client(reader).refresh(timeout_s=NODE_TIMEOUT_S) == before + 1

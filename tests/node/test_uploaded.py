@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.node.snapshots import uploaded
-from raftdjango.node.snapshots.uploaded import GivenFiles
+from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.wire.peer_pb2 import CopyPart
 
 DATA = bytes(range(250)) * 40
@@ -24,13 +24,13 @@ def part(offset: int, data: bytes = b"", digest: bytes = DIGEST, sender: bytes =
 
 
 @pytest.fixture
-def files(tmp_path: Path) -> Iterator[GivenFiles]:
-    files = GivenFiles(tmp_path / "given", tmp_path / "db")
+def files(tmp_path: Path) -> Iterator[UploadedFiles]:
+    files = UploadedFiles(tmp_path / "given", tmp_path / "db")
     yield files
     files.close()
 
 
-def test_it_comes_in_pieces_and_is_found_when_it_is_whole(files: GivenFiles) -> None:
+def test_it_comes_in_pieces_and_is_found_when_it_is_whole(files: UploadedFiles) -> None:
     assert files.receive(part(0, DATA[:4000])).offset == 4000
     assert files.find(DIGEST) is None
     # The answer was lost, and the piece comes again.
@@ -43,22 +43,22 @@ def test_it_comes_in_pieces_and_is_found_when_it_is_whole(files: GivenFiles) -> 
 
 
 def test_a_node_that_was_restarted_gets_it_from_the_beginning(
-    files: GivenFiles, tmp_path: Path
+    files: UploadedFiles, tmp_path: Path
 ) -> None:
     files.receive(part(0, DATA[:4000]))
     files.close()
-    again = GivenFiles(tmp_path / "given", tmp_path / "db")
+    again = UploadedFiles(tmp_path / "given", tmp_path / "db")
     assert again.receive(part(4000, DATA[4000:])).offset == 0
     assert again.receive(part(0, DATA)).offset == len(DATA)
 
 
-def test_a_damaged_one_is_not_kept(files: GivenFiles, tmp_path: Path) -> None:
+def test_a_damaged_one_is_not_kept(files: UploadedFiles, tmp_path: Path) -> None:
     assert "damaged" in files.receive(part(0, DATA[::-1])).refusal
     assert not list((tmp_path / "given").iterdir())
     assert files.receive(part(0, DATA)).offset == len(DATA)
 
 
-def test_one_at_a_time(files: GivenFiles, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_at_a_time(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     files.receive(part(0, DATA[:10]))
     other = part(0, DATA, digest=bytes(32), sender=b"n2")
     assert "another file" in files.receive(other).refusal
@@ -69,17 +69,17 @@ def test_one_at_a_time(files: GivenFiles, monkeypatch: pytest.MonkeyPatch) -> No
     assert "another file" not in files.receive(other).refusal
 
 
-def test_a_command_that_was_ended_can_be_run_again_at_once(files: GivenFiles) -> None:
+def test_a_command_that_was_ended_can_be_run_again_at_once(files: UploadedFiles) -> None:
     files.receive(part(0, DATA[:10], digest=bytes(32)))
     assert files.receive(part(0, DATA)).offset == len(DATA)
 
 
-def test_no_room_is_told(files: GivenFiles, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_room_is_told(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploaded, "shortage", lambda *asked: "9 MiB are free")
     assert files.receive(part(0, DATA)).refusal == "9 MiB are free"
 
 
-def test_it_stays_as_long_as_an_entry_may_name_it(files: GivenFiles) -> None:
+def test_it_stays_as_long_as_an_entry_may_name_it(files: UploadedFiles) -> None:
     files.receive(part(0, DATA))
     files.sweep(UNTIL_MS)
     assert files.find(DIGEST)

@@ -16,7 +16,7 @@ import uvloop
 from raftdjango.entries import Barrier, VerdictKind, entry_pb2
 from raftdjango.node.worker_socket import server
 from raftdjango.wire import worker_pb2
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, command, insert, make_table
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, command, insert, make_table
 from tests.waiting import wait_until
 
 NodeRefusal = worker_pb2.Refusal
@@ -36,7 +36,7 @@ class Raw:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.socket = socket.socket(socket.AF_UNIX)
-        self.socket.settimeout(PATIENCE_S)
+        self.socket.settimeout(NODE_TIMEOUT_S)
         self.socket.connect(str(cluster.settings("n1").socket_path(GROUP)))
 
     def __enter__(self) -> Self:
@@ -134,7 +134,7 @@ def test_what_is_no_request_is_refused_and_closed(cluster, data):
         raw.socket.sendall(data)
         refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
-    assert cluster.client("n1").refresh(timeout_s=PATIENCE_S)
+    assert cluster.client("n1").refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("what", ["no command", "no id", "another's id", "no body"])
@@ -154,7 +154,7 @@ def test_bytes_that_are_no_command_never_get_into_the_log(cluster, what):
         raw.send(request)
         refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
-    assert cluster.client("n1").refresh(timeout_s=PATIENCE_S)
+    assert cluster.client("n1").refresh(timeout_s=NODE_TIMEOUT_S)
     assert cluster.status("n1")["ready"]
 
 
@@ -211,7 +211,7 @@ def test_commands_that_no_node_could_decode_never_get_into_the_log(cluster, spoi
         raw.send(request)
         refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
-    assert cluster.client("n1").refresh(timeout_s=PATIENCE_S)
+    assert cluster.client("n1").refresh(timeout_s=NODE_TIMEOUT_S)
     assert cluster.status("n1")["ready"]
 
 
@@ -235,42 +235,42 @@ def test_a_large_command_goes_through(cluster):
     version = make_table(client)
     text = "x" * 3_000_000
     outcome = client.propose(
-        *command(insert(version, 1, text), client=client), timeout_s=PATIENCE_S
+        *command(insert(version, 1, text), client=client), timeout_s=NODE_TIMEOUT_S
     )
     assert outcome.verdict.kind is VerdictKind.APPLIED
     assert cluster.rows("n1") == [(1, text)]
 
 
 def test_large_frames_beyond_the_bound_wait_for_each_other(cluster, monkeypatch):
-    monkeypatch.setattr(server, "CHANNEL_INPUT_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 1_000_000)
     client = cluster.client("n1")
     version = make_table(client)
 
     def write(key: int) -> None:
         own = cluster.client("n1")
         proposal = command(insert(version, key, "x" * 600_000), client=own)
-        own.propose(*proposal, timeout_s=PATIENCE_S)
+        own.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
 
     threads = [threading.Thread(target=write, args=(key,)) for key in range(1, 7)]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(PATIENCE_S)
+        thread.join(NODE_TIMEOUT_S)
     assert len(cluster.rows("n1")) == 6
-    assert cluster.nodes["n1"].groups[GROUP].channel._input_bytes == 0
+    assert cluster.nodes["n1"].groups[GROUP].worker_socket._input_bytes == 0
 
 
 def test_a_large_frame_broken_off_gives_its_room_back(cluster):
-    channel = cluster.nodes["n1"].groups[GROUP].channel
+    worker_socket = cluster.nodes["n1"].groups[GROUP].worker_socket
     with Raw(cluster) as raw:
         raw.hello()
         raw.socket.sendall((10_000_000).to_bytes(4, "big") + b"x" * 300_000)
-        wait_until(lambda: channel._input_bytes == 10_000_000, "the reservation")
-    wait_until(lambda: channel._input_bytes == 0, "its end")
+        wait_until(lambda: worker_socket._input_bytes == 10_000_000, "the reservation")
+    wait_until(lambda: worker_socket._input_bytes == 0, "its end")
 
 
 def test_too_many_connections_are_refused_as_busy(cluster, monkeypatch):
-    monkeypatch.setattr(server, "CHANNEL_CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(server, "WORKER_CONNECTIONS_MAX", 1)
     with Raw(cluster), Raw(cluster) as second:
         refused(second.receive(), NodeRefusal.BUSY)
 
@@ -297,7 +297,7 @@ def _status_request(sequence: int) -> bytes:
 
 def test_a_worker_that_takes_no_answers_is_not_listened_to(cluster):
     """Else its answers would pile up in the node."""
-    connections = cluster.nodes["n1"].groups[GROUP].channel._connections
+    connections = cluster.nodes["n1"].groups[GROUP].worker_socket._connections
     before = set(connections)
     with Raw(cluster) as raw:
         raw.hello()
@@ -315,7 +315,7 @@ def test_a_worker_that_takes_no_answers_is_not_listened_to(cluster):
             else:
                 sent += not unsent
         assert connection._transport.get_write_buffer_size() < 1_000_000
-        raw.socket.settimeout(PATIENCE_S)
+        raw.socket.settimeout(NODE_TIMEOUT_S)
         for sequence in range(2, sent + 2):
             assert raw.receive().sequence == sequence
         raw.socket.sendall(unsent or _status_request(sent + 2))
@@ -324,17 +324,17 @@ def test_a_worker_that_takes_no_answers_is_not_listened_to(cluster):
 
 @pytest.mark.filterwarnings("ignore")
 def test_a_large_request_that_cannot_be_taken_is_not_left_waiting(cluster, monkeypatch):
-    channel = cluster.nodes["n1"].groups[GROUP].channel
+    worker_socket = cluster.nodes["n1"].groups[GROUP].worker_socket
 
     def no_memory(*arguments: object) -> None:
         raise MemoryError
 
-    monkeypatch.setattr(server, "take_large", no_memory)
+    monkeypatch.setattr(server, "parse_large_frame", no_memory)
     with Raw(cluster) as raw:
         raw.hello()
         raw.socket.sendall((300_000).to_bytes(4, "big") + b"x" * 300_000)
         assert raw.is_closed()
-    wait_until(lambda: channel._input_bytes == 0, "its room")
+    wait_until(lambda: worker_socket._input_bytes == 0, "its room")
 
 
 def test_what_follows_a_large_frame_is_taken_after_it(cluster):
@@ -360,8 +360,8 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
     path = tmp_path_factory.mktemp("c") / "s"
 
     async def connections_left():
-        channel = server.Channel(path, command_bytes_max=100, session=Mock())
-        await channel.start()
+        worker_socket = server.WorkerSocket(path, command_bytes_max=100, session=Mock())
+        await worker_socket.start()
         with socket.socket(socket.AF_UNIX) as worker:
             worker.connect(str(path))
             stopped = asyncio.Event()
@@ -371,13 +371,13 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
                     asyncio.get_running_loop().call_soon(stop_after, left - 1)
                 else:
                     with pytest.raises(StopIteration):
-                        channel.stop().send(None)
+                        worker_socket.stop().send(None)
                     stopped.set()
 
             stop_after(turns)
             await stopped.wait()
             for _ in range(20):
                 await asyncio.sleep(0.001)
-            return len(channel)
+            return len(worker_socket)
 
     assert uvloop.run(connections_left()) == 0

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from django.db import connections
 
-from tests.node.nodes import PATIENCE_S, Cluster, command, insert, make_table
+from tests.node.nodes import NODE_TIMEOUT_S, Cluster, command, insert, make_table
 
 ROOT = Path(__file__).resolve().parents[2]
 SQLITE3 = shutil.which("sqlite3")
@@ -35,7 +35,9 @@ def node() -> Iterator[OneNode]:
         cluster.start()
         client = cluster.client("n1")
         version = make_table(client)
-        client.propose(*command(insert(version, 1, "kept"), client=client), timeout_s=PATIENCE_S)
+        client.propose(
+            *command(insert(version, 1, "kept"), client=client), timeout_s=NODE_TIMEOUT_S
+        )
         yield cluster
 
 
@@ -91,7 +93,7 @@ def test_dbshell_reads_what_a_stopped_node_left(node: OneNode) -> None:
     node.crash("n1")
     assert dbshell(node.folder, "SELECT text FROM note").stdout.strip() == "kept"
     node.start("n1")
-    assert node.client("n1").refresh(timeout_s=PATIENCE_S)
+    assert node.client("n1").refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 def test_parameters_are_passed_on() -> None:

@@ -17,12 +17,12 @@ from raftdjango.client import socket as client_socket
 from raftdjango.client.node_down import GRACE_S, RESTART_S
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.stream import ConnectionLost
-from raftdjango.client.uncertain import Uncertain
 from raftdjango.conf import Settings
 from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.wire import worker_pb2
+from raftdjango.wire.commit_token import CommitToken
 from raftdjango.wire.worker_pb2 import LockRequest
 
 TIMEOUT_S = 10 * GRACE_S
@@ -176,7 +176,7 @@ def test_a_proposal_that_may_have_been_taken_is_asked_for_until_the_deadline(
     with pytest.raises(CommitUncertain) as caught:
         client.propose(bytes(24), command, timeout_s=TIMEOUT_S)
     assert clock.now >= TIMEOUT_S
-    assert Uncertain.parse(caught.value.token) == ("default", bytes(24), 12345, b"")
+    assert CommitToken.parse(caught.value.token) == ("default", bytes(24), 12345, b"")
 
 
 def test_what_is_waited_for_is_said_once(

@@ -20,11 +20,11 @@ from raftdjango import transaction
 from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.client.own_writes import recording
 from raftdjango.client.socket import SocketClient
-from raftdjango.client.uncertain import Uncertain
 from raftdjango.consistency import last_write, linearizable
 from raftdjango.entries import WriteSet, decode_command
 from raftdjango.exceptions import NotReplicable
 from raftdjango.models import Outcome
+from raftdjango.wire.commit_token import CommitToken
 from tests.oracle import schema
 from tests.oracle.faults import Faults
 from tests.oracle.history import Record, Round
@@ -58,7 +58,7 @@ def catch_up() -> None:
 def decide(proposal: str, expires_at_ms: int) -> int | None:
     """Answer the log index of a proposal, or None if it will never be applied."""
     catch_up()
-    uncertain = Uncertain("default", bytes.fromhex(proposal), expires_at_ms)
+    uncertain = CommitToken("default", bytes.fromhex(proposal), expires_at_ms)
     made = transaction.resolve(str(uncertain), TIMEOUT_S)
     assert made is not None
     return Outcome.objects.get(pk=uncertain.proposal_id).log_index if made else None

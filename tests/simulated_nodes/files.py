@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftdjango.entries import LEVEL, Restore
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node.snapshots.uploaded import GivenFiles
+from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.ops.plain_sqlite import make_ordinary
 from tests.simulated_nodes.clockwork import PROCESS
 from tests.simulated_nodes.workers import Worker
@@ -31,8 +31,8 @@ def restore(world, machine) -> None:
     worker.client.close()
 
 
-def found(given: GivenFiles, digest: bytes) -> Path | None:
-    """In place of `GivenFiles.find`: what the database holds now, so that no promise is touched."""
+def found(given: UploadedFiles, digest: bytes) -> Path | None:
+    """In place of `UploadedFiles.find`: what the database holds now, so that no promise is touched."""
     if digest.split(b" ")[0] == PROCESS.get().name.encode():
         return None
     path = given._folder / digest.hex()

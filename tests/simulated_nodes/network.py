@@ -11,11 +11,11 @@ import requests
 
 from raftdjango.api.views import JOIN_S
 from raftdjango.node.bootstrap.decisions import PeerRefused
+from raftdjango.node.members.versions import versions
 from raftdjango.node.proposals.pending import NodeRefusal
 from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.transport.calls import UNREACHABLE, CallRefused, Reply
 from raftdjango.node.transport.links import REPEATED_LOCK_MESSAGES
-from raftdjango.node.versions import versions
 from raftdjango.wire.peer_pb2 import Batch, Join, LockMessage
 from tests.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 
@@ -59,7 +59,7 @@ class Network:
 
 
 class SimulatedLink:
-    """In place of `Link`: carries a peer's items as they come."""
+    """In place of `PeerLink`: carries a peer's items as they come."""
 
     def __init__(self, settings, peer, signer, owner) -> None:
         self.peer = peer
@@ -101,7 +101,7 @@ class SimulatedLink:
         """As when a stream is opened."""
         if not self._runs:
             return
-        self.peer.is_up("stream")
+        self.peer.note_response("stream")
         if isinstance(answer, CallRefused):
             self.owner.refused(answer.sender, answer)
         else:
@@ -116,8 +116,8 @@ class SimulatedLink:
     def undelivered(self, url: str, items) -> None:
         """No stream opens."""
         if self._runs:
-            self.peer.does_not_answer(url)
-            self.peer.is_down("stream", UNREACHABLE, "nothing is heard")
+            self.peer.try_next_address(url)
+            self.peer.note_failure("stream", UNREACHABLE, "nothing is heard")
             self.owner.gone(self.peer.node_id)
             self.owner.undelivered(self.peer.node_id, items)
 
@@ -155,12 +155,12 @@ class Request:
         transport, content = served.transport, Batch.FromString(self._batch)
         answer = transport.identity
         try:
-            transport.meet(self._identity, content)
+            transport.admit_stream(self._identity, content)
             items = decode_batch(content)
             if len(self._batch) > LARGE_BYTES:
                 assembly = Assembly(2 * len(self._batch))
                 *_, items = (assembly.add(Batch.FromString(each).fragment) for each in cut(items))
-            transport.take(self._identity, items)
+            transport.deliver(self._identity, items)
         except PeerRefused as error:
             answer = CallRefused(error.code, error.detail, answer, served.state.applied_index)
         if not self._network.loses(receiver.name, self._sender.name):
@@ -171,7 +171,7 @@ class Request:
 
 
 class BlockingCalls:
-    """In place of `Caller`: a thread asks another machine, and waits."""
+    """In place of `PostClient`: a thread asks another machine, and waits."""
 
     def __init__(self, timeout_s: float, peer, signer) -> None:
         self._timeout_s = timeout_s
@@ -216,7 +216,7 @@ class BlockingCalls:
 
 def _give_copy(group, sender, batch, answer) -> None:
     try:
-        group.transport.forming.admit(sender)
+        group.transport.roster.admit(sender)
     except PeerRefused as error:
         answer(CallRefused(error.code, error.detail))
     else:

@@ -71,7 +71,7 @@ class Transaction:
         coverage[f"a holder {fate}"] += 1
         for _ in range(7 * (fate == "is slow")):
             sleep(0.1)
-            if not self._client.keep(self._token).begun:
+            if not self._client.keep(self._token).granted:
                 self._must_not("has lost the lock")
         if fate == "stalls":
             sleep(rng.uniform(0.5, 3))
@@ -92,14 +92,14 @@ class Transaction:
         )
         take = LockRequest(
             proposal_id=self._token,
-            longest_ms=2000,
+            hold_limit_ms=2000,
             silence_ms=1000,
-            patience_ms=int(1000 * PATIENCE_S),
+            stall_timeout_ms=int(1000 * PATIENCE_S),
             holder="a worker",
         )
         while (state := self._client.lock(take, timeout_s=PATIENCE_S)).waiting:
             pass
-        if not state.begun:
+        if not state.granted:
             raise ClusterUnavailable(state.why)
         with closing(connect_read_only(machine.database)) as connection:
             snapshot = connection.execute(SNAPSHOT).fetchone()
@@ -115,11 +115,11 @@ class Transaction:
         rows = encode_locked_rows(LockedRow("counter", (), (key,)) for key in keys)
         take = LockRequest(proposal_id=self._token, rows=rows, wanted=wanted.value)
         state = self._client.lock(take, timeout_s=PATIENCE_S)
-        for position, key in enumerate(keys if state.begun else ()):
+        for position, key in enumerate(keys if state.granted else ()):
             if position not in state.taken:
                 self._has(key)
-        self._world.coverage["rows were locked" if state.begun else "rows were refused"] += 1
-        return state.begun
+        self._world.coverage["rows were locked" if state.granted else "rows were refused"] += 1
+        return state.granted
 
     def _yield(self) -> None:
         self._forget(WRITE_LOCK)

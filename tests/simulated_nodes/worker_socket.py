@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from raftdjango.client.stream import ConnectionLost
-from raftdjango.node.worker_socket.frames import take
+from raftdjango.node.worker_socket.frames import parse_frame
 from raftdjango.wire import worker_pb2
 from tests.simulated_nodes.clockwork import PROCESS, Event, the_loop
 
 
 class SimulatedWorkerSocket:
-    """In place of `Channel`: a group's sessions."""
+    """In place of `WorkerSocket`: a group's sessions."""
 
     def __init__(self, path, *, command_bytes_max, session) -> None:
         self._path = path
@@ -91,7 +91,7 @@ class SimulatedStream:
 
     def _take(self, frame: bytes) -> None:
         if not self._closed:
-            self._session.request(take(frame))
+            self._session.request(parse_frame(frame))
 
     def answer(self, answer) -> None:
         # By its bytes: what the node changes later must not change here.

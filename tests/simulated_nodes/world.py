@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftdjango.applier.digests import tables_digest
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.entries import (
     LEVEL,
@@ -25,8 +26,7 @@ from raftdjango.entries import (
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node import group as group_module
 from raftdjango.node.raft import applier_runner, compaction, log_writer
-from raftdjango.node.snapshots.uploaded import GivenFiles
-from raftdjango.sql.digests import tables_digest
+from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.write_lock.leader import SILENCE_S
 from tests.simulated_nodes import files
 from tests.simulated_nodes.clockwork import Event, Loop, Thread, Violation, sleep
@@ -118,17 +118,17 @@ class World:
         """Raises `Failed`."""
         self.folder = Path(tempfile.mkdtemp(prefix="sim", dir="/dev/shm"))
         watched = {
-            (compaction, "LOG_GOES_BYTES"): 100_000,
+            (compaction, "LOG_COMPACT_BYTES"): 100_000,
             (compaction, "LOG_HELD_UP_BYTES"): 200_000,
             (compaction, "LOG_KEPT_BYTES"): 400_000,
             (compaction, "AWAY_MS"): 2000,
-            (GivenFiles, "find"): files.found,
+            (UploadedFiles, "find"): files.found,
             (group_module.Group, "_on_applied"): _watching(self.on_applied, "_on_applied"),
             (group_module.Group, "_on_role"): _watching(self.on_role, "_on_role"),
         }
         if self.plan.by_threads:
-            watched[log_writer, "LOG_HERE_ENTRIES_MAX"] = 0
-            watched[applier_runner, "APPLY_HERE_ENTRIES_MAX"] = 0
+            watched[log_writer, "LOG_INLINE_ENTRIES_MAX"] = 0
+            watched[applier_runner, "APPLY_INLINE_ENTRIES_MAX"] = 0
         before = {(where, name): getattr(where, name) for where, name in watched}
         self.leaders: dict[int, str] = {}
         try:

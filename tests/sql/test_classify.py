@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.sql.classify import Kind, begun_mode, classify, savepoint_name
+from raftdjango.sql.classify import Kind, begin_mode, classify, savepoint_name
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_kinds(sql, kind):
     [("BEGIN", ""), ("BEGIN TRANSACTION", ""), ("begin immediate;", "IMMEDIATE"), ("END", None)],
 )
 def test_begun_mode(sql, mode):
-    assert begun_mode(sql) == mode
+    assert begin_mode(sql) == mode
 
 
 @pytest.mark.parametrize(

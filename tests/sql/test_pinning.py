@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdjango.entries import Pins
-from raftdjango.sql.pinning import DRAWN_FUNCTIONS, Pinning, unpinnable
+from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, Pinning, unpinnable
 
 PINS = Pins(b"seed", "2026-02-03 04:05:06.789")
 NOW = "2026-02-03 04:05:06"
@@ -190,7 +190,7 @@ def test_every_function_of_djangos_that_is_not_deterministic_is_pinned():
         if not call.kwargs.get("deterministic")
     }
     assert "rand" in drawn
-    assert drawn <= DRAWN_FUNCTIONS
+    assert drawn <= TIME_AND_RANDOM_FUNCTIONS
 
 
 @pytest.mark.parametrize("version", [4, 7])

@@ -17,7 +17,7 @@ from django_celery_beat.models import (
     PeriodicTasks,
 )
 
-from raftdjango.celery.entries import DueEntry
+from raftdjango.celery.due_times import DueEntry
 
 UTC = ZoneInfo("UTC")
 BERLIN = ZoneInfo("Europe/Berlin")

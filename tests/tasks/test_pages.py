@@ -11,7 +11,7 @@ from django.contrib.auth.models import User
 from django.test import Client, TestCase
 
 from raftdjango.celery.checks import check_broker
-from raftdjango.celery.entries import DueEntry
+from raftdjango.celery.due_times import DueEntry
 from raftdjango.celery.maintenance import maintenance
 from raftdjango.celery.models import Message
 from raftdjango.locks import HeldLock

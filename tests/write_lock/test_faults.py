@@ -24,7 +24,7 @@ def test_a_lost_message_only_delays(world, n2, n3, kind):
     world.carry = carry
     n3.take(b"second")
     world.pass_time(3 * REPEAT_S)
-    assert (n2.locks.keep(b"first").begun, n3.has(b"second")) == (True, False)
+    assert (n2.locks.keep(b"first").granted, n3.has(b"second")) == (True, False)
     n2.end(b"first")
     world.pass_time(SILENCE_S + REPEAT_S)
     assert (to_lose, n3.has(b"second")) == ([], True)
@@ -51,7 +51,7 @@ def test_a_node_that_believes_a_late_loss_gives_the_lock_back(world, n1, n2):
     n2.take(b"t")
     n1.send("n2", LockMessage(token=b"t", kind=LockMessage.LOST))
     world.settle()
-    assert (n2.locks.keep(b"t").begun, world.keeper.holder) == (False, None)
+    assert (n2.locks.keep(b"t").granted, world.keeper.holder) == (False, None)
 
 
 def test_a_silent_node_loses_lock_and_places_and_queues_again(world, n2, n3):
@@ -65,7 +65,7 @@ def test_a_silent_node_loses_lock_and_places_and_queues_again(world, n2, n3):
     assert (n3.has(b"third"), len(world.keeper), world.keeper.timed_out) == (True, 1, 1)
     world.silence()
     world.pass_time(2 * REPEAT_S)
-    assert not n2.locks.keep(b"first").begun
+    assert not n2.locks.keep(b"first").granted
     n3.end(b"third")
     assert n2.has(b"second")
 
@@ -106,7 +106,7 @@ def test_a_holder_keeps_the_lock_under_a_new_leader(world, n2, n3, leader):
     world.elect(leader)
     n3.write(b"w")
     world.pass_time(GATHER_S + 0.1)
-    assert (world.log, n3.has(b"second"), n2.locks.keep(b"first").begun) == ([], False, True)
+    assert (world.log, n3.has(b"second"), n2.locks.keep(b"first").granted) == ([], False, True)
     n2.write(b"first")
     assert (world.log, n3.has(b"second")) == ([b"first", b"w"], True)
 
@@ -145,7 +145,7 @@ def test_a_holder_whose_node_speaks_too_late_is_told_of_its_loss(world, n2, n3):
     world.pass_time(GATHER_S + 0.1)
     n2.follow("n3")
     world.settle()
-    assert (world.keeper.holder, n2.locks.keep(b"first").begun) == (b"second", False)
+    assert (world.keeper.holder, n2.locks.keep(b"first").granted) == (b"second", False)
 
 
 @pytest.mark.parametrize("last", ["n2", "n3"])
@@ -184,7 +184,7 @@ def test_a_follower_grants_nothing(world, n2, n3):
 
 def do_something(world, rng, token, home):
     step = rng.choice(["lock", "rows", "write", "unlock", "end", "time", "time", "elect"])
-    is_waiting = token in home.locks and token not in home.told
+    is_waiting = token in home.locks and token not in home.answered
     home.applies = rng.random() < 0.9
     if step == "time":
         world.pass_time(rng.choice((0.05, 0.3, 1.2)))
@@ -234,9 +234,9 @@ def test_a_waiter_stays_patient_while_a_large_entry_travels(n2, world, monkeypat
     world.log.append(b"large")
     n2.applies = False
     monkeypatch.setattr(Node, "commit_index", property(lambda node: node.applied_index))
-    assert not n2.take(b"t", patience_ms=1000)
+    assert not n2.take(b"t", stall_timeout_ms=1000)
     world.pass_time(5)
-    assert b"t" not in n2.told
+    assert b"t" not in n2.answered
     n2.applies = True
     world.pass_time(2 * REPEAT_S)
     assert n2.has(b"t")

@@ -28,16 +28,16 @@ from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.worker_pb2 import LeaseKeys
 from raftdjango.write_lock.leader import GATHER_S, LIMIT_S
 from raftdjango.write_lock.node import WELCOME_S
-from tests.node.nodes import PATIENCE_S
+from tests.node.nodes import NODE_TIMEOUT_S
 from tests.write_lock.world import deleting
 
-TURN = {"patience_ms": 0, "longest_ms": 0, "holder": ""}
+TURN = {"stall_timeout_ms": 0, "hold_limit_ms": 0, "holder": ""}
 """How an earlier worker asks for its exclusive turn."""
 
 
 def make_earlier(world, name, last_kind):
     """Let the node neither say nor understand more than a release whose kinds end with this one."""
-    fields = ["token", "kind", "index", "longest_ms"]
+    fields = ["token", "kind", "index", "hold_limit_ms"]
     fields += ["rows", "request", "wanted", "taken"] * (last_kind > LockMessage.END)
 
     def carry(sender, to, item):
@@ -111,9 +111,9 @@ def test_an_earlier_node_stands_in_the_same_queue(world, n1, n2, n3, last_kind):
 def test_under_an_earlier_leader_a_worker_waits_and_then_makes_do_with_a_turn(world, n2, last_kind):
     make_earlier(world, "n3", last_kind)
     world.elect("n3")
-    n2.take(b"t", patience_ms=1000)
+    n2.take(b"t", stall_timeout_ms=1000)
     world.pass_time(WELCOME_S - 0.1)
-    assert n2.told == {}
+    assert n2.answered == {}
     world.pass_time(0.3)
     assert n2.has(b"t")
     assert n2.locks.keep(b"t").wanted, "that leader would not say so"
@@ -124,7 +124,7 @@ def test_under_an_earlier_leader_a_worker_waits_and_then_makes_do_with_a_turn(wo
 def test_an_upgraded_voter_asks_to_lead():
     group = mock.Mock(node_id="n2", leader="n1", term=7, level=MEMBERS_LEVEL)
     group.proposals.closed, group.core.membership.voters = None, {"n1"}
-    transfer = LeadershipTransfer(group, group.consensus, group.proposals, group.locks)
+    transfer = LeadershipTransfer(group, group.raft_loop, group.proposals, group.locks)
     transfer.take_over_from_legacy_leader()
     assert group.mock_calls == []
     group.core.membership.voters.add("n2")
@@ -135,8 +135,8 @@ def test_an_upgraded_voter_asks_to_lead():
 def test_against_the_first_release_it_campaigns_only_with_the_whole_log(world, n2, n3):
     make_earlier(world, "n1", LockMessage.END)
     n2.level = 1
-    n2.consensus, n2.applies = mock.Mock(), False
-    transfer = LeadershipTransfer(n2, n2.consensus, n2.proposals, n2.locks)
+    n2.raft_loop, n2.applies = mock.Mock(), False
+    transfer = LeadershipTransfer(n2, n2.raft_loop, n2.proposals, n2.locks)
     n3.write(b"before")
 
     async def scenario():
@@ -146,13 +146,13 @@ def test_against_the_first_release_it_campaigns_only_with_the_whole_log(world, n
         world.settle()
         n3.write(b"held back")
         await asyncio.sleep(0.05)
-        assert (world.log, len(world.keeper), n2.consensus.mock_calls) == ([b"before"], 2, [])
+        assert (world.log, len(world.keeper), n2.raft_loop.mock_calls) == ([b"before"], 2, [])
         n2.applies = True
         world.settle()
-        assert await until(lambda: n2.consensus.mock_calls, PATIENCE_S)
-        assert n2.consensus.mock_calls == [mock.call.receive(TimeoutNow(n2.term, "n1"))]
+        assert await until(lambda: n2.raft_loop.mock_calls, NODE_TIMEOUT_S)
+        assert n2.raft_loop.mock_calls == [mock.call.receive(TimeoutNow(n2.term, "n1"))]
         n2.follow(None)
-        assert await until(lambda: not n2.locks.is_held_here, PATIENCE_S)
+        assert await until(lambda: not n2.locks.is_held_here, NODE_TIMEOUT_S)
 
     asyncio.run(scenario())
 

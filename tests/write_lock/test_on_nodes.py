@@ -16,7 +16,7 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node import group
 from raftdjango.node.raft import leadership_transfer
 from raftdjango.write_lock import leader as keeper
-from tests.node.nodes import GROUP, PATIENCE_S, Cluster, insert, lease_keys, lock, make_table
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, insert, lease_keys, lock, make_table
 from tests.waiting import wait_until
 
 
@@ -33,7 +33,7 @@ class Site(Cluster):
 
     def write(self, client, token: bytes, key: int, **options) -> int:
         command = encode_command(Command(token, 0, insert(self.version, key, "note")))
-        return client.propose(token, command, timeout_s=PATIENCE_S, **options).log_index
+        return client.propose(token, command, timeout_s=NODE_TIMEOUT_S, **options).log_index
 
     def held_write(self, name: str, key: int):
         """Begin a write without the lock, and wait until the leader holds it back."""
@@ -51,8 +51,8 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     # Nothing here depends on how fast the machine is.
     for name in ("SILENCE_S", "HELD_S", "GATHER_S", "ROWS_LIMIT_S"):
         monkeypatch.setattr(keeper, name, 600.0)
-    monkeypatch.setattr(leadership_transfer, "DRAIN_S", PATIENCE_S)
-    monkeypatch.setattr(group, "DRAIN_S", PATIENCE_S)
+    monkeypatch.setattr(leadership_transfer, "DRAIN_S", NODE_TIMEOUT_S)
+    monkeypatch.setattr(group, "DRAIN_S", NODE_TIMEOUT_S)
     with ThreadPoolExecutor() as pool, Site(election_timeout_ms=1500) as site:
         site.prepare(pool)
         yield site
@@ -60,12 +60,12 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 
 def test_what_others_write_meanwhile_comes_behind_the_holder(site):
     holder = site.client(site.second)
-    assert lock(holder, b"t").begun
+    assert lock(holder, b"t").granted
     assert site.locks()["holder"] == site.second
     writes = [site.held_write(name, key) for key, name in enumerate(site.names)]
     mine = site.write(holder, b"t", 100)
     assert all(write.result() > mine for write in writes)
-    assert not holder.keep(b"t").begun
+    assert not holder.keep(b"t").granted
     assert site.locks().items() >= {"holder": None, "waiting": 0, "held": 0, "rows": 0}.items()
 
 
@@ -77,7 +77,7 @@ def test_the_next_holder_sees_the_last_ones_write_before_its_own_node_does(site)
     with closing(sqlite3.connect(site.database(site.second), isolation_level=None)) as local:
         local.execute("BEGIN IMMEDIATE")
         write = site.later(site.write, first, b"first", 1)
-        assert waiting.result().begun
+        assert waiting.result().granted
         assert (len(site.rows(site.third)), write.done()) == (1, False)
     assert write.result() <= waiting.result().index
 
@@ -92,7 +92,7 @@ def test_a_write_that_is_sent_back_was_not_made_and_may_be_made_under_the_lock(
     with pytest.raises(LockedOut):
         site.write(writer, b"w", 1, may_send_back=True)
     holder.unlock(b"t")
-    assert lock(writer, b"w").begun
+    assert lock(writer, b"w").granted
     site.write(writer, b"w", 2, may_send_back=True)
     assert site.rows(getattr(site, at)) == [(2, "note")]
 
@@ -108,7 +108,7 @@ def test_the_lock_ends_with_its_worker(site):
 @pytest.mark.parametrize("keys", [(), (1,)], ids=["write lock", "rows"])
 def test_locks_outlive_the_leader_that_granted_them(site, keys):
     holder = site.client(site.second)
-    assert lock(holder, b"t", *keys).begun
+    assert lock(holder, b"t", *keys).granted
     site.crash(site.first)
     write = site.held_write(site.third, 1)
     assert site.write(holder, b"t", 2) < write.result()
@@ -122,7 +122,7 @@ def test_a_handover_waits_for_the_holder(site):
     wait_until(lambda: holder.keep(b"t").wanted, "the holder to be asked to yield")
     assert (site.leader(), handed.done()) == (site.first, False)
     site.write(holder, b"t", 1)
-    handed.result(PATIENCE_S)
+    handed.result(NODE_TIMEOUT_S)
     wait_until(lambda: site.leader() != site.first, "another leader")
 
 
@@ -138,7 +138,7 @@ def test_a_node_that_stops_lets_its_holder_commit(site):
 def test_a_worker_of_an_earlier_release_never_waits_for_keys_during_its_turn(site):
     worker = site.client(site.second)
     lease_keys(worker, 1)
-    assert lock(worker, b"turn", patience_ms=0, holder="").begun
+    assert lock(worker, b"turn", stall_timeout_ms=0, holder="").granted
     with pytest.raises(ClusterUnavailable, match="during a turn"):
         lease_keys(worker, 100_000, timeout_s=0.9)
     assert lease_keys(site.client(site.second), 100_000)

@@ -22,7 +22,7 @@ def test_the_lock_is_granted_in_order_of_request(world, n1, n2, n3):
     world.pass_time(3)
     for place, (each, token) in enumerate(line):
         assert [at.has(other) for at, other in line] == [at <= place for at in range(len(line))]
-        assert each.told[token].index == place, "the grant names the entry of the holder before"
+        assert each.answered[token].index == place, "the grant names the entry of the holder before"
         each.write(token)
     assert (len(world.keeper), world.keeper.granted) == (0, len(line))
 
@@ -44,7 +44,7 @@ def test_writes_without_the_lock_are_appended_between_two_holders(world, n1, n2,
     assert world.log == []
     n2.write(b"first")
     assert world.log == [b"first", b"n3", b"n1", b"n2"]
-    assert n3.told[b"second"].index == 4
+    assert n3.answered[b"second"].index == 4
 
 
 def test_what_writes_no_rows_and_the_holders_own_lease_pass_the_holder(world, n2, n3):
@@ -97,12 +97,12 @@ def test_the_holder_is_told_when_others_wait_and_they_are_told_for_whom(world, n
 
 
 def test_the_limit_of_a_holder_counts_only_if_others_wait(world, n2, n3):
-    n2.take(b"first", longest_ms=3000)
+    n2.take(b"first", hold_limit_ms=3000)
     world.pass_time(10)
-    assert n2.locks.keep(b"first").begun
-    n3.take(b"second", longest_ms=3000)
+    assert n2.locks.keep(b"first").granted
+    n3.take(b"second", hold_limit_ms=3000)
     world.pass_time(0.1)
-    assert (n2.locks.keep(b"first").begun, n3.has(b"second")) == (False, True)
+    assert (n2.locks.keep(b"first").granted, n3.has(b"second")) == (False, True)
     n2.take(b"first")
     world.pass_time(2.8)
     assert not n2.has(b"first")
@@ -115,14 +115,14 @@ def test_a_worker_that_falls_silent_loses_the_lock_if_others_wait(world, n2, n3)
     n3.take(b"second")
     for _ in range(5):
         world.pass_time(0.8)
-        assert n2.locks.keep(b"first").begun
+        assert n2.locks.keep(b"first").granted
     world.pass_time(1.2)
-    assert (n2.locks.keep(b"first").begun, n3.has(b"second")) == (False, True)
+    assert (n2.locks.keep(b"first").granted, n3.has(b"second")) == (False, True)
 
 
 def test_a_waiter_that_stops_asking_loses_its_place(world, n2, n3):
     n2.take(b"first")
-    n3.locks.take(asking(b"stopped"), deadline=0, told=lambda state: None)
+    n3.locks.take(asking(b"stopped"), deadline=0, answered=lambda state: None)
     n3.take(b"next")
     world.pass_time(SILENCE_S + 0.5)
     n2.end(b"first")
@@ -162,18 +162,18 @@ def test_a_node_that_could_not_use_the_lock_does_not_ask(world, n2, why):
 
 def test_without_a_leader_a_worker_is_told_so_and_a_reader_at_once(world, n2):
     n2.follow(None)
-    n2.take(b"writer", patience_ms=1000)
+    n2.take(b"writer", stall_timeout_ms=1000)
     world.pass_time(1.1)
-    assert n2.told[b"writer"].why == node.NO_LEADER
-    n2.take(b"reader", patience_ms=1000, optional=True)
-    assert n2.told[b"reader"].why == node.NO_LEADER
+    assert n2.answered[b"writer"].why == node.NO_LEADER
+    n2.take(b"reader", stall_timeout_ms=1000, optional=True)
+    assert n2.answered[b"reader"].why == node.NO_LEADER
     assert b"writer" not in n2.locks
 
 
 def test_a_worker_that_must_not_wait_is_refused(world, n2, n3):
     assert n2.take(b"first", wanted=LockMessage.NOWAIT)
     n3.take(b"second", wanted=LockMessage.NOWAIT)
-    assert not n3.told[b"second"].begun
+    assert not n3.answered[b"second"].granted
     assert len(world.keeper) == 1
 
 
@@ -183,7 +183,7 @@ def test_a_node_that_stops_asks_its_holder_to_yield_and_its_waiters_to_come_back
     n2.locks.drain()
     world.pass_time(0.1)
     assert n2.locks.keep(b"first").wanted
-    assert n2.told[b"second"].stopping
+    assert n2.answered[b"second"].stopping
 
 
 def test_a_pause_asks_the_holder_to_yield_and_lets_only_writes_pass(world, n2, n3):
@@ -216,7 +216,11 @@ def test_the_number_of_transactions_is_bounded(world, n2, n3, monkeypatch):
     n2.take(b"one")
     n2.take(b"two")
     n3.take(b"three")
-    assert (n2.told[b"two"].begun, n3.told[b"three"].begun, len(world.keeper)) == (False, False, 1)
+    assert (n2.answered[b"two"].granted, n3.answered[b"three"].granted, len(world.keeper)) == (
+        False,
+        False,
+        1,
+    )
 
 
 @pytest.mark.parametrize("limit", ["HELD_FORWARDS_MAX", "HELD_BYTES_MAX"])

@@ -20,11 +20,11 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.entries.locked_rows import Place, place_of
+from raftdjango.entries.locked_rows import PackedRowName, pack_row_name
 from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 NOTES = Table("note", ("id", "text"), (0,))
-A, B, C, D = (place_of(LockedRow("note", (), (key,))) for key in range(4))
+A, B, C, D = (pack_row_name(LockedRow("note", (), (key,))) for key in range(4))
 GRANTED, WAITING, REFUSED = (
     (RowsResult.GRANTED, ()),
     (RowsResult.WAITING, ()),
@@ -153,8 +153,8 @@ class Model:
 
     def __init__(self) -> None:
         self.table = RowLocks()
-        self.has: dict[bytes, set[Place]] = {}
-        self.asked: dict[bytes, list[Place]] = {}
+        self.has: dict[bytes, set[PackedRowName]] = {}
+        self.asked: dict[bytes, list[PackedRowName]] = {}
 
     def step(self, what: str, token: bytes, *arguments: Any) -> None:
         if what == "ask" and token not in self.asked:
@@ -169,7 +169,7 @@ class Model:
         for other in self.table.grant_next():
             self.granted(other, self.asked.pop(other))
 
-    def ask(self, token: bytes, rows: list[Place], wanted: Wanted) -> None:
+    def ask(self, token: bytes, rows: list[PackedRowName], wanted: Wanted) -> None:
         answer, taken = self.table.ask(token, rows, wanted)
         if answer is RowsResult.WAITING:
             assert wanted is Wanted.WAIT

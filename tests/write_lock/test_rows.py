@@ -32,15 +32,15 @@ def test_the_next_holder_of_a_row_sees_the_writes_before_it(world, n2, n3):
     assert n3.take(b"writing", 2, at_once=True), "its own transaction keeps the applier waiting"
     n3.applies = True
     world.settle()
-    assert n3.told[b"second"].index == 2
+    assert n3.answered[b"second"].index == 2
 
 
 def test_nowait_and_skip_say_at_once_what_is_taken(n2, n3):
     n2.take(b"one", 1)
     assert not n3.take(b"two", 3, 1, wanted=LockMessage.NOWAIT)
-    assert (n3.told[b"two"].taken, b"two" in n3.locks) == ([1], False)
+    assert (n3.answered[b"two"].taken, b"two" in n3.locks) == ([1], False)
     assert n3.take(b"two", 3, 1, wanted=LockMessage.SKIP)
-    assert n3.told[b"two"].taken == [1]
+    assert n3.answered[b"two"].taken == [1]
 
 
 def test_of_two_that_wait_for_each_other_the_second_is_refused(n2, n3):
@@ -48,7 +48,7 @@ def test_of_two_that_wait_for_each_other_the_second_is_refused(n2, n3):
     n3.take(b"two", 2)
     n2.take(b"one", 2)
     n3.take(b"two", 1)
-    assert (n2.told, n3.told[b"two"].begun) == ({}, False)
+    assert (n2.answered, n3.answered[b"two"].granted) == ({}, False)
     n3.end(b"two")
     assert n2.has(b"one")
 
@@ -58,7 +58,7 @@ def test_who_gives_up_keeps_the_rows_that_it_has(world, n2, n3):
     n3.take(b"two", 2)
     n3.take(b"two", 1, timeout_s=0.5)
     world.pass_time(0.6)
-    assert not n3.told[b"two"].begun
+    assert not n3.answered[b"two"].granted
     n2.end(b"one")
     assert (n2.take(b"three", 1), n2.take(b"four", 2)) == (True, False)
 
@@ -117,7 +117,7 @@ def test_of_two_that_write_each_others_rows_the_second_passes(world, n2, n3):
 
 def test_while_only_holders_lock_rows_they_need_no_answer(world, n2):
     n2.take(b"t")
-    n2.told.clear()
+    n2.answered.clear()
     n2.ask(asking(b"t", 1))
     assert n2.has(b"t")
     world.settle()
@@ -130,21 +130,21 @@ def test_a_holder_is_not_given_a_row_that_another_has_locked_since_its_grant(wor
     holder.take(b"holder")
     assert n3.take(b"other", 1, wanted=LockMessage.SKIP)
     holder.take(b"holder", 1, 2, wanted=LockMessage.SKIP)
-    assert (n3.told[b"other"].taken, holder.told[b"holder"].taken) == ([], [0])
+    assert (n3.answered[b"other"].taken, holder.answered[b"holder"].taken) == ([], [0])
     assert not holder.locks.keep(b"holder").wanted
 
 
 @pytest.mark.parametrize("lost", [None, LockMessage.WANTED, LockMessage.READY])
 def test_no_other_is_given_a_row_of_which_the_holders_word_is_on_its_way(world, n2, n3, lost):
     n2.take(b"holder")
-    n2.told.clear()
+    n2.answered.clear()
     n3.ask(asking(b"other", 1, wanted=LockMessage.SKIP))
     n2.ask(asking(b"holder", 1, wanted=LockMessage.SKIP))
     world.carry = lambda sender, to, item: None if item.kind == lost else item
     world.settle()
     world.silence()
     world.pass_time(2 * REPEAT_S)
-    assert (n2.told[b"holder"].taken, n3.told[b"other"].taken) == ([], [0])
+    assert (n2.answered[b"holder"].taken, n3.answered[b"other"].taken) == ([], [0])
 
 
 def test_more_rows_than_there_is_room_for_are_not_locked(world, n2, n3, monkeypatch):
@@ -158,4 +158,4 @@ def test_more_rows_than_there_is_room_for_are_not_locked(world, n2, n3, monkeypa
     assert not n2.take(b"four", 7, rows=b"\xc1 no rows")
     monkeypatch.setattr(node, "LOCK_BYTES_MAX", 5)
     assert not n2.take(b"five", 8)
-    assert (len(n2.told), len(world.keeper), len(world.keeper.rows)) == (5, 2, 3)
+    assert (len(n2.answered), len(world.keeper), len(world.keeper.rows)) == (5, 2, 3)

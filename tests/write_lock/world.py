@@ -13,7 +13,7 @@ from raftdjango.entries import BlindDelete, Command, WriteSet, decode_command, e
 from raftdjango.node.proposals.pending import SWEEP_S, NodeRefusal, Reason
 from raftdjango.node.proposals.write_path import WritePath
 from raftdjango.node.raft.applier_runner import AppliedBatch
-from raftdjango.node.transport.port import Forward
+from raftdjango.node.transport.interface import Forward
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.worker_pb2 import LockRequest, LockState
 from raftdjango.write_lock.leader import LockKeeper
@@ -87,7 +87,7 @@ class Node:
         self.has_caught_up = self.applies = True
         self.process = ""
         """The process that keeps the applier waiting."""
-        self.told: dict[bytes, LockState] = {}
+        self.answered: dict[bytes, LockState] = {}
         """The last answer to each transaction, unless that said to go on waiting."""
         self.why: dict[bytes, str] = {}
         """The reason for waiting that each transaction last received."""
@@ -115,24 +115,24 @@ class Node:
 
     def take(self, token: bytes, *keys: int, timeout_s: float = 60.0, **options: Any) -> bool:
         """Ask for notes or for the write lock; return whether the transaction has them by now."""
-        self.told.pop(token, None)
+        self.answered.pop(token, None)
         self.ask(asking(token, *keys, **options), timeout_s)
         self.world.settle()
         return self.has(token)
 
     def ask(self, take: LockRequest, timeout_s: float = 60.0) -> None:
-        def told(state: LockState) -> None:
-            assert take.proposal_id not in self.told, "answered twice"
+        def answered(state: LockState) -> None:
+            assert take.proposal_id not in self.answered, "answered twice"
             if state.waiting:
                 self.why[take.proposal_id] = state.why
                 self._again.append(take)
             else:
-                self.told[take.proposal_id] = state
+                self.answered[take.proposal_id] = state
 
-        self.locks.take(take, deadline=self.now() + timeout_s, told=told)
+        self.locks.take(take, deadline=self.now() + timeout_s, answered=answered)
 
     def has(self, token: bytes) -> bool:
-        return token in self.told and self.told[token].begun
+        return token in self.answered and self.answered[token].granted
 
     def end(self, token: bytes, *, keep_rows: bool = False) -> None:
         self._again = [take for take in self._again if take.proposal_id != token]
@@ -164,7 +164,7 @@ class Node:
 
     def receive(self, sender: str, item: Any) -> None:
         if isinstance(item, LockMessage):
-            self.locks.on_turn(sender, item)
+            self.locks.on_lock_message(sender, item)
         elif isinstance(item, Forward):
             self.forwards.receive(sender, item)
         else:

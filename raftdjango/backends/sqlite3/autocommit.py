@@ -64,7 +64,7 @@ class BlindWriter:
         schema_version: Callable[[], int],
     ) -> bool:
         """Have the appliers execute the statement. Return False if the worker has to execute it."""
-        if not _TARGET.match(statement.sql) or not self._capture.minds_foreign_keys():
+        if not _TARGET.match(statement.sql) or not self._capture.foreign_keys_enabled():
             return False
         version = schema_version()
         operations = self._operations(statement)
@@ -90,7 +90,8 @@ class BlindWriter:
         return True
 
     def _target_table(self, statement: UserStatement) -> BlindTable | None:
-        """Return the table that the statement writes, if the appliers would write it as SQLite does."""
+        """Return the table that the statement writes, if the appliers would write it as
+        SQLite does."""
         target = _TARGET.match(statement.sql)
         if (
             target is None

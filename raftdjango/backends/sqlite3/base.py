@@ -32,7 +32,7 @@ from raftdjango.backends.sqlite3.iterator import (
 from raftdjango.backends.sqlite3.operations import DatabaseOperations
 from raftdjango.backends.sqlite3.replication import Replication, check_installed
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
-from raftdjango.conf import missing_folder
+from raftdjango.conf import database_folder_problem
 from raftdjango.sql.classify import Kind, classify
 
 T = TypeVar("T", bound=LockedConnection)
@@ -77,7 +77,7 @@ class ReplicatedDatabaseWrapperMixin:
             connection: LockedConnection = self._connect(conn_params, LockedConnection)
         except DriverError as error:
             # SQLite only says that it cannot open the file.
-            missing = missing_folder(self.alias, Path(conn_params["database"]).absolute())  # type: ignore[attr-defined]
+            missing = database_folder_problem(self.alias, Path(conn_params["database"]).absolute())  # type: ignore[attr-defined]
             if missing:
                 raise OperationalError(missing) from error
             raise

@@ -1,4 +1,5 @@
-"""What Django is doing with a connection: its settings, its autocommit and its `atomic()` blocks."""
+"""What Django is doing with a connection: its settings, its autocommit and its
+`atomic()` blocks."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ def count_instead(
     """
     capture = local.capture
     change = blind.condition_of(statement) if capture.is_current else None
-    if change is None or not capture.minds_foreign_keys():
+    if change is None or not capture.foreign_keys_enabled():
         return None
     rows = f"FROM {quote(change.table.name)} {change.sql}"
     count = f"SELECT count(*) FROM (SELECT 1 {rows} LIMIT ?)"

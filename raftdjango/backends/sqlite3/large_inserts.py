@@ -90,7 +90,7 @@ def fits(
         and is_large(len(journal.entries), size)
         and not journal.has_raw_text
         and size < STAGED_BYTES_MAX
-        and local.capture.minds_foreign_keys()
+        and local.capture.foreign_keys_enabled()
         and proposer.client.level() >= STAGED_LEVEL
     )
 

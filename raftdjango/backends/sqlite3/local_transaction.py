@@ -17,7 +17,7 @@ from raftdjango.sql.explain import Explainer
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.backends.sqlite3.capture.tables import TableSpec
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture
     from raftdjango.backends.sqlite3.connection import LockedConnection
 
@@ -100,7 +100,7 @@ class LocalTransaction:
         finally:
             connection.rows(f"PRAGMA busy_timeout = {usual_ms}")
         self.state, self.guard.transaction_open = LocalState.WRITING, True
-        self.guard.let_pass |= not capture.minds_foreign_keys()
+        self.guard.compiled_uncaptured_write |= not capture.foreign_keys_enabled()
         capture.allow_changes()
         return True
 

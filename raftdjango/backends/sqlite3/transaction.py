@@ -55,7 +55,7 @@ from raftdjango.conf import get_settings
 from raftdjango.entries import Reads, Wanted, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionConflict
 from raftdjango.row_names import row_name
-from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind, begun_mode, savepoint_name
+from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind, begin_mode, savepoint_name
 from raftdjango.sql.explain import ANY_TABLE
 
 if TYPE_CHECKING:
@@ -339,7 +339,7 @@ class Transaction:
 
     def _check_and_execute(self, statement: UserStatement) -> None:
         local, kind = self.local, statement.kind
-        if self.django.is_beginning and (mode := begun_mode(statement.sql)) is not None:
+        if self.django.is_beginning and (mode := begin_mode(statement.sql)) is not None:
             self.begin(mode)
             return
         if kind is not Kind.READ and kind is not Kind.WRITE:
@@ -543,7 +543,7 @@ class Transaction:
             snapshot.schema_version,
             changes,
             foreign_keys_off=journal.needs_no_foreign_keys
-            or not self.local.capture.minds_foreign_keys(),
+            or not self.local.capture.foreign_keys_enabled(),
             # Safety rests on this, not on the lock: the entry is void if any write came in between.
             reads=Reads(snapshot.index, (ANY_TABLE,), ()),
         )

@@ -98,7 +98,7 @@ def _look(hold: LockHold, holder: Holder) -> None:
     try:
         with closing(holder.new_client()) as client:
             state = client.keep(hold.token)
-        hold.is_lost, is_wanted = not state.begun, state.wanted
+        hold.is_lost, is_wanted = not state.granted, state.wanted
     except OperationalError:
         is_wanted = True
     hold.watched_s = held_s

@@ -99,9 +99,9 @@ class WriteLock:
         self.token = self.token or proposal_ids.next()
         take = LockRequest(
             proposal_id=self.token,
-            longest_ms=_milliseconds(mode.limit_s + 2 * GRACE_S),
+            hold_limit_ms=_milliseconds(mode.limit_s + 2 * GRACE_S),
             silence_ms=_milliseconds(min(idle_s, LIMIT_S) + GRACE_S),
-            patience_ms=_milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN)),
+            stall_timeout_ms=_milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN)),
             optional=optional,
             holder=f"process {os.getpid()} ({os.path.basename(sys.argv[0]) or 'python'})",  # noqa: PTH119
         )
@@ -113,7 +113,7 @@ class WriteLock:
                 return False
             raise
         _without_node.discard(alias)
-        if state.begun:
+        if state.granted:
             self.hold = LockHold(
                 self.token, time.monotonic(), idle_s, mode.limit_s, frozenset(state.locked_tables)
             )
@@ -136,7 +136,7 @@ class WriteLock:
         deadline = time.monotonic() + max(WAIT_S, self.timeout_s)
         while True:
             state = self._client().lock(take, timeout_s=timeout_s)
-            if later and not state.begun:
+            if later and not state.granted:
                 while later:
                     yield_later = later.pop()
                     yield_later()
@@ -176,7 +176,7 @@ class WriteLock:
         )
         state = self._client().lock(take, timeout_s=get_settings().commit_timeout_s)
         taken = [new[position] for position in state.taken]
-        if state.begun or not taken:
+        if state.granted or not taken:
             self._rows.update(set(new).difference(taken))
         return state.index, taken
 

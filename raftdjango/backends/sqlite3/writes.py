@@ -25,7 +25,7 @@ def execute_write(local: LocalTransaction, statement: UserStatement) -> None:
     if not statement.is_of_rows:
         _as_statement(local, statement)
         return
-    local.capture.let_fire(statement.sql)
+    local.capture.prepare_triggers_for_capture(statement.sql)
     try:
         local.run(statement.run)
     except WritesVirtualTable:
@@ -41,7 +41,7 @@ def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
     elif reason := unpinnable(sql) or local.connection.only_here(sql):
         raise NotReplicable(f"Not replicable: {reason}. The statement was: {sql}")
     driver_sql = given.cursor.driver_sql(sql, given.params)
-    capture.let_rest()
+    capture.prepare_triggers_for_statement()
     capture.drop_triggers()
     pins = journal.new_pins()
     done: list[Any] = []

@@ -27,8 +27,8 @@ class Command(dumpdata.Command):
         options["exclude"] = [*(options.get("exclude") or ()), excluded]
         database = options["database"]
         is_live = database in {DEFAULT_DB_ALIAS, *replicated_aliases()}
-        ReplicatedRouter.copy = "" if is_live else database
+        ReplicatedRouter.dumped_alias = "" if is_live else database
         try:
             return super().handle(*app_labels, **options)
         finally:
-            ReplicatedRouter.copy = ""
+            ReplicatedRouter.dumped_alias = ""

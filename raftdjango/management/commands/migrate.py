@@ -15,15 +15,15 @@ from django.core.management.base import CommandError
 from django.core.management.commands import migrate
 from django.db import connections
 
-from raftdjango.backends.sqlite3.migration_lock import migration_lock
 from raftdjango.client.local_database import not_adopted
-from raftdjango.conf import missing_folder
+from raftdjango.conf import database_folder_problem
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
+from raftdjango.management.migration_lock import migration_lock
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.migration_lock import MigrationLease
     from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.management.migration_lock import MigrationLease
 
 
 ATTEMPTS = 3
@@ -51,7 +51,7 @@ class Command(migrate.Command):
         alias = options["database"]
         replication = getattr(connections[alias], "replication", None)
         file = Path(connections[alias].settings_dict["NAME"])
-        if replication is not None and (missing := missing_folder(alias, file.absolute())):
+        if replication is not None and (missing := database_folder_problem(alias, file.absolute())):
             raise CommandError(missing)
         # A file that was not adopted keeps the raftnode from starting, so say that instead of
         # timing out.

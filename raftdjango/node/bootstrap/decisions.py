@@ -108,7 +108,7 @@ def describe(nodes: Nodes) -> str:
     return "{" + ", ".join(f"{node_id}: {url}" for node_id, url in nodes) + "}"
 
 
-class Forming:
+class Roster:
     """One node's knowledge of its cluster's id and members. It is used on the event loop only.
 
     The node reports what it learns through `set_cluster`, `set_logged_cluster` and `set_members`.
@@ -151,7 +151,7 @@ class Forming:
 
     # -- what the node learns ------------------------------------------------------------------
 
-    def has_formed(self, cluster_id: bytes, nodes: Mapping[str, str] | Nodes) -> None:
+    def set_cluster(self, cluster_id: bytes, nodes: Mapping[str, str] | Nodes) -> None:
         """Record the cluster id in the database, at the start or after applying `FormCluster`."""
         formed = sorted_nodes(nodes)
         if {name for name, _ in formed} != {name for name, _ in self.nodes}:
@@ -163,7 +163,7 @@ class Forming:
                 describe(formed),
                 describe(self.nodes),
             )
-        self.has_members([MemberRow(name, url) for name, url in formed])
+        self.set_members([MemberRow(name, url) for name, url in formed])
         self.identity = replace(
             self.identity,
             cluster=cluster_id,
@@ -171,12 +171,12 @@ class Forming:
             nodes_digest=digest_of_nodes(self.group, formed),
         )
 
-    def has_logged(self, cluster_id: bytes) -> None:
+    def set_logged_cluster(self, cluster_id: bytes) -> None:
         """Record the id of the first `FormCluster` in this node's log. Empty means none."""
         if not self.identity.cluster and self.identity.logged != cluster_id:
             self.identity = replace(self.identity, logged=cluster_id)
 
-    def has_members(self, rows: Iterable[MemberRow], index: int = 0) -> None:
+    def set_members(self, rows: Iterable[MemberRow], index: int = 0) -> None:
         """Record the table of members as of a log index, unless a newer one is known.
 
         The table comes from the local database, or from a peer that has applied more.

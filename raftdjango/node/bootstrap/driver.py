@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from raftcore.storage.protocol import LogReader
     from raftcore.types import Entry
-    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.bootstrap.decisions import Roster
     from raftdjango.node.members.table import MemberRow
     from raftdjango.node.proposals.pending import Proposals
 
@@ -40,12 +40,12 @@ class BootstrapDriver:
 
     def __init__(
         self,
-        forming: Forming,
+        roster: Roster,
         proposals: Proposals,
         *,
         on_formed: Callable[[bytes], None],
     ) -> None:
-        self._forming = forming
+        self._roster = roster
         self._proposals = proposals
         self._on_formed = on_formed
         self._logged: dict[int, bytes] = {}
@@ -55,13 +55,13 @@ class BootstrapDriver:
     @property
     def cluster_id(self) -> bytes:
         """The cluster's id; empty until the database has one."""
-        return self._forming.identity.cluster
+        return self._roster.identity.cluster
 
     @property
     def is_complete(self) -> bool:
         """Whether the cluster has an id and the incarnation of every member is bound."""
         return bool(self.cluster_id) and all(
-            row.incarnation for row in self._forming.members.values()
+            row.incarnation for row in self._roster.members.values()
         )
 
     def load(
@@ -87,7 +87,7 @@ class BootstrapDriver:
             if entry.kind is EntryKind.COMMAND and (cluster_id := _cluster_id_in(entry.data)):
                 self._logged[entry.index] = cluster_id
         first = min(self._logged, default=0)
-        self._forming.has_logged(self._logged.get(first, b""))
+        self._roster.set_logged_cluster(self._logged.get(first, b""))
 
     def on_members(self, cluster_id: bytes, members: Iterable[MemberRow], index: int = 0) -> None:
         """Take the cluster id and the members that the database has as of entry `index`."""
@@ -100,18 +100,18 @@ class BootstrapDriver:
                 for row in rows
                 if row.role is not MemberRole.EXPECTED
             }
-            self._forming.has_formed(cluster_id, nodes)
+            self._roster.set_cluster(cluster_id, nodes)
             self._logged.clear()
             self._on_formed(cluster_id)
-        self._forming.has_members(rows, index)
+        self._roster.set_members(rows, index)
 
     def lead(self) -> None:
         """As the leader, propose the cluster's id or the bindings that are still missing."""
         if not self.cluster_id:
-            if (command := self._forming.form_command()) is not None:
+            if (command := self._roster.form_command()) is not None:
                 self._proposals.submit_own(command)
             return
-        for node_id, incarnation in self._forming.unbound():
+        for node_id, incarnation in self._roster.unbound():
             self._proposals.submit_own(BindIncarnation(node_id, incarnation))
 
 

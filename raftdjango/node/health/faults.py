@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 from raftcore.errors import InvariantViolation
 from raftcore.storage.wal import SEGMENT_BYTES
 from raftdjango.applier.restoring import FileMissing
-from raftdjango.node.free_space import is_full, shortage
+from raftdjango.node.health.free_space import is_full, shortage
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.bootstrap.decisions import Roster
     from raftdjango.node.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
@@ -33,7 +33,7 @@ class FaultHandler:
     def __init__(
         self,
         state: GroupState,
-        forming: Forming,
+        roster: Roster,
         *,
         data_dir: Path,
         database: Path,
@@ -51,7 +51,7 @@ class FaultHandler:
         `fail_node(why)` ends the raftnode.
         """
         self._state = state
-        self._forming = forming
+        self._roster = roster
         self._data_dir = data_dir
         self._database_dir = database.resolve().parent
         self.folders = (self._data_dir, self._database_dir)
@@ -83,7 +83,7 @@ class FaultHandler:
             self._on_full_disk(self._database_dir)
             return
         state.applier_fault = f"{error}" or type(error).__name__
-        if isinstance(error, FileMissing) and len(self._forming.members) > 1:
+        if isinstance(error, FileMissing) and len(self._roster.members) > 1:
             logger.warning("Group %s: %s It takes another's copy.", state.name, error)
             self._fetch_snapshot(error.index)
             return
@@ -113,7 +113,7 @@ class FaultHandler:
         """Handle an exception that the Raft core has raised."""
         name = self._state.name
         logger.debug("The core of group %s failed", name, exc_info=error)
-        if isinstance(error, InvariantViolation) and self._forming.is_left_out:
+        if isinstance(error, InvariantViolation) and self._roster.is_left_out:
             # This machine has lost its disk and waits to be let in again, so it can do no harm. The
             # members' refusal has already told the operator what to do.
             self._stop_core()

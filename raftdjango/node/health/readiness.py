@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftcore import Status
-    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.bootstrap.decisions import Roster
     from raftdjango.node.raft.leader_facts import LeaderFacts
     from raftdjango.node.raft.log_writer import LogWriter
     from raftdjango.node.raft.reads import IndexReads
@@ -37,7 +37,7 @@ class Readiness:
         self,
         state: GroupState,
         *,
-        forming: Forming,
+        roster: Roster,
         leader_facts: LeaderFacts,
         log: LogWriter,
         reads: IndexReads,
@@ -47,7 +47,7 @@ class Readiness:
     ) -> None:
         """`held_up` names the process that keeps the applier waiting, or returns ""."""
         self._state = state
-        self._forming = forming
+        self._roster = roster
         self._leader_facts = leader_facts
         self._log = log
         self._reads = reads
@@ -80,7 +80,7 @@ class Readiness:
 
     def not_ready_reason(self) -> str:
         """Return why the group is not ready, or "" if it is."""
-        state, forming = self._state, self._forming
+        state, roster = self._state, self._roster
         status = state.core.status(monotonic_ms())
         if state.disk_full:
             return state.disk_full
@@ -88,14 +88,14 @@ class Readiness:
             return "stopping"
         if state.applier_fault:
             return f"stopped applying: {state.applier_fault}"
-        if why := forming.evicted or self._verifier.differs:
+        if why := roster.evicted or self._verifier.differs:
             return why
         if (stalled_s := self._log.stalled_s) > DISK_STALL_S:
             return f"the disk has not answered for {stalled_s:.0f} s"
         if holder := self._held_up():
             return f"the database's write lock is held by {holder}"
-        if forming.is_left_out:
-            return forming.left_out
+        if roster.is_left_out:
+            return roster.left_out
         if status.leader is None:
             return "no leader is known: most likely no majority of the nodes can be reached"
         if not state.cluster_id:

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
     from raftcore import Status
     from raftcore.storage.wal import WriteAheadLog
-    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.bootstrap.decisions import Roster
     from raftdjango.node.health.readiness import Readiness
     from raftdjango.node.members.table import MemberRow
-    from raftdjango.node.raft.compaction import Compaction
+    from raftdjango.node.raft.compaction import LogCompactor
     from raftdjango.node.raft.leader_facts import LeaderFacts
     from raftdjango.node.raft.log_writer import LogWriter
     from raftdjango.node.state import GroupState
@@ -34,11 +34,11 @@ class StatusReport:
     """Collects the status of one group from its parts. Used only on the event loop."""
 
     state: GroupState
-    forming: Forming
+    roster: Roster
     leader_facts: LeaderFacts
     store: WriteAheadLog
     log: LogWriter
-    compaction: Compaction
+    compaction: LogCompactor
     readiness: Readiness
     verifier: Verifier
     locks: Locks
@@ -70,10 +70,10 @@ class StatusReport:
             "log_compacted": store.first_index > 1,
             "log_held_up_by": self.compaction.held_up_by(report) if report is not None else [],
             "log_syncs": self.log.syncs,
-            "members": member_facts(status, self.forming.rows, report, age_ms or 0),
+            "members": member_facts(status, self.roster.rows, report, age_ms or 0),
             "expected": {
                 member_name(row.node_id): row.url
-                for row in self.forming.rows.values()
+                for row in self.roster.rows.values()
                 if row.role is MemberRole.EXPECTED
             },
             "members_told_ms": age_ms,

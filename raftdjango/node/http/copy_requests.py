@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftdjango.node.snapshots.send import SnapshotSender
-    from raftdjango.node.snapshots.uploaded import GivenFiles
+    from raftdjango.node.snapshots.uploaded import UploadedFiles
     from raftdjango.node.verify.compare import Verifier
     from raftdjango.wire.peer_pb2 import CopyPart
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class CopyRequests:
     """The three parts of a group that answer a `CopyPart`."""
 
-    uploads: GivenFiles
+    uploads: UploadedFiles
     verifier: Verifier
     sender: SnapshotSender
 

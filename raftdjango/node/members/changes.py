@@ -22,9 +22,9 @@ from raftdjango.entries import (
     member_id,
     member_name,
 )
+from raftdjango.node.members.versions import differences
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.versions import differences
 from raftdjango.wire.peer_pb2 import MemberFacts
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from raftcore import Status
     from raftcore.changes import Change
-    from raftdjango.node.bootstrap.decisions import Forming
+    from raftdjango.node.bootstrap.decisions import Roster
     from raftdjango.node.members.table import MemberRow
     from raftdjango.node.proposals.pending import Proposals, Settled
     from raftdjango.node.raft.leader_facts import LeaderFacts
@@ -48,7 +48,7 @@ class MembershipChanges:
     def __init__(
         self,
         state: GroupState,
-        forming: Forming,
+        roster: Roster,
         proposals: Proposals,
         leader_facts: LeaderFacts,
         *,
@@ -59,7 +59,7 @@ class MembershipChanges:
         """`url` is this node's address. A member that is silent for `silent_ms` is absent."""
         self._state = state
         self._core = state.core
-        self._forming = forming
+        self._roster = roster
         self._proposals = proposals
         self._leader_facts = leader_facts
         self._send = send
@@ -73,7 +73,7 @@ class MembershipChanges:
         """
         me = member_id(name, incarnation)
         # A machine that was admitted but missed the response counts as expected, too.
-        if request.if_expected and not {me, member_id(name, b"")} & self._forming.rows.keys():
+        if request.if_expected and not {me, member_id(name, b"")} & self._roster.rows.keys():
             settled(NodeRefusal(Reason.UNAVAILABLE, f"{name} is not expected"))
         elif why := self._why_not_admitted(me, request.level or MEMBERS_LEVEL):
             settled(NodeRefusal(Reason.UNAVAILABLE, why))
@@ -112,7 +112,7 @@ class MembershipChanges:
                 f"{name} has a vote and has lost its log, and with it what it voted: move its "
                 "DATA_DIR and database file away, and it can join as a new machine"
             )
-        former = self._forming.members.get(name)
+        former = self._roster.members.get(name)
         if former is not None and former.node_id != joining and self._is_heard(status, former):
             return (
                 f"{name} is a member already and answers at {former.url}: stop it first, or give "
@@ -137,16 +137,16 @@ class MembershipChanges:
         It goes to all of them because a node that has moved may not know the leader: it can call
         the others, but their calls do not reach it.
         """
-        me = self._forming.rows.get(self._state.node_id)
+        me = self._roster.rows.get(self._state.node_id)
         if me is not None and me.url != self._url and self._state.level >= MEMBERS_LEVEL:
             facts = MemberFacts(term=self._state.term, level=LEVEL, url=self._url)
-            for member in self._forming.members.values():
+            for member in self._roster.members.values():
                 if member is not me:
                     self._send(member.node_id, facts)
 
     def on_address(self, member: str, url: str) -> None:
         """Propose to store the URL that a member has announced, if it is new."""
-        known = self._forming.rows.get(member)
+        known = self._roster.rows.get(member)
         if known is not None and known.url != url:
             self._proposals.submit_own(ChangeMember(member, url))
 
@@ -166,7 +166,7 @@ class MembershipChanges:
 
     def _needed_changes(self, status: Status) -> Iterator[Change]:
         voters, learners = status.membership.voters, status.membership.learners
-        for row in self._forming.rows.values():
+        for row in self._roster.rows.values():
             name = row.node_id
             if row.role is MemberRole.LEAVING:
                 if name not in status.membership.members:

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from raftcore.effects import SendSnapshot
     from raftdjango.node.members.changes import MembershipChanges
     from raftdjango.node.members.levels import Levels
-    from raftdjango.node.raft.compaction import Compaction
+    from raftdjango.node.raft.compaction import LogCompactor
     from raftdjango.node.raft.leader_facts import LeaderFacts
-    from raftdjango.node.raft.loop import Consensus
+    from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.state import GroupState
 
 
@@ -33,10 +33,10 @@ class FactsExchange:
     def __init__(
         self,
         state: GroupState,
-        consensus: Consensus,
+        raft_loop: RaftLoop,
         *,
         leader_facts: LeaderFacts,
-        compaction: Compaction,
+        compaction: LogCompactor,
         membership: MembershipChanges,
         levels: Levels,
         send: Callable[[str, MemberFacts], None],
@@ -49,7 +49,7 @@ class FactsExchange:
         needs.
         """
         self._state = state
-        self._consensus = consensus
+        self._raft_loop = raft_loop
         self._leader_facts = leader_facts
         self._compaction = compaction
         self._membership = membership
@@ -72,7 +72,7 @@ class FactsExchange:
             # The core then tries to send entries again: the member may have a snapshot by now.
             for effect in self._snapshots_needed:
                 state.core.snapshot_sent(effect.to, effect.message, monotonic_ms(), ok=True)
-                self._consensus.touch()
+                self._raft_loop.touch()
             self._snapshots_needed.clear()
         elif state.leader is None or state.level < LEVEL:
             # Without a leader, send to all members: one that cannot call this node says so in its

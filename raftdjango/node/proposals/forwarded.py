@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.node.state import GroupState
-    from raftdjango.node.transport.port import Forward
+    from raftdjango.node.transport.interface import Forward
 
 _ACCEPTED = ForwardAnswer.ACCEPTED
 _RESULTS = {

@@ -13,7 +13,7 @@ from raftdjango.node.proposals.forwarded import Forwards
 from raftdjango.node.proposals.leader import Intake
 from raftdjango.node.proposals.pending import Proposals
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.transport.port import Forward
+from raftdjango.node.transport.interface import Forward
 from raftdjango.wire.placement import NotAppended, Placement
 from raftdjango.write_lock.node import Locks
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.node.raft.applier_runner import AppliedBatch
-    from raftdjango.node.raft.loop import Consensus
+    from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.state import GroupState
-    from raftdjango.node.transport.port import PeerItem
+    from raftdjango.node.transport.interface import PeerItem
     from raftdjango.wire.peer_pb2 import LockMessage
 
 
@@ -33,7 +33,7 @@ class WritePath:
     def __init__(
         self,
         state: GroupState,
-        consensus: Consensus,
+        raft_loop: RaftLoop,
         *,
         send: Callable[[str, PeerItem], None],
         queue: Callable[[str, PeerItem], None],
@@ -48,13 +48,13 @@ class WritePath:
         names the process that keeps the applier waiting, or returns "".
         """
         self._state = state
-        self._consensus = consensus
+        self._raft_loop = raft_loop
         self._send = send
         self.held_up = held_up
         self.now = state.now
         self.locks = Locks(self, election_timeout_s=election_timeout_s)
         self._intake = Intake(
-            consensus.core,
+            raft_loop.core,
             command_bytes_max=command_bytes_max,
             overloaded=overloaded,
             now_ms=monotonic_ms,
@@ -68,7 +68,7 @@ class WritePath:
     def on_leader(self) -> None:
         """Start over after a change of leader or term."""
         self._intake.forget()
-        self.locks.on_leader(self._consensus.core.membership.voters)
+        self.locks.on_leader(self._raft_loop.core.membership.voters)
         self.forwards.retry_all()
         self.proposals.on_leader()
 
@@ -80,11 +80,11 @@ class WritePath:
         self.proposals.on_applied(batch)
 
     def _append(self, proposal_id: bytes, command: bytes) -> Placement:
-        if self._consensus.stopped:  # A stopped core may still believe that it leads.
+        if self._raft_loop.stopped:  # A stopped core may still believe that it leads.
             return NotAppended.NOT_LEADER
         placement = self._intake.append(proposal_id, command)
         if not isinstance(placement, NotAppended):
-            self._consensus.touch()
+            self._raft_loop.touch()
             self.locks.keeper.appended(proposal_id, placement[0], command)
         return placement
 
@@ -93,7 +93,7 @@ class WritePath:
 
     # -- what `Locks` calls and reads, besides `now` and `held_up` -----------------------------
 
-    def let_go(self, proposal_id: bytes) -> None:
+    def retry_held(self, proposal_id: bytes) -> None:
         """Try again to append a proposal that was held back for a lock."""
         self.forwards.retry(proposal_id)
         self.proposals.place(proposal_id)
@@ -103,7 +103,7 @@ class WritePath:
         self.forwards.send_back(proposal_id)
         self.proposals.on_locked(proposal_id)
 
-    def send_turn(self, to: str, item: LockMessage) -> None:
+    def send_lock_message(self, to: str, item: LockMessage) -> None:
         """Send a message about locks to a peer."""
         self._send(to, item)
 
@@ -125,8 +125,8 @@ class WritePath:
 
     @property
     def commit_index(self) -> int:
-        return self._consensus.core.commit_index
+        return self._raft_loop.core.commit_index
 
     @property
     def last_index(self) -> int:
-        return self._consensus.core.last_index
+        return self._raft_loop.core.last_index

@@ -22,17 +22,17 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import EntryKind, data_bytes
 from raftdjango.applier import EnvironmentFault, Locked, LogEntry
-from raftdjango.applier.winners import Winners
+from raftdjango.applier.conflict_winners import ConflictWinners
 from raftdjango.entries.immutable import immutable
 from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
     APPLY_BATCH_ENTRIES_MAX,
-    APPLY_HERE_BYTES_MAX,
-    APPLY_HERE_ENTRIES_MAX,
-    APPLY_HERE_IN_A_ROW,
-    APPLY_HERE_S,
+    APPLY_INLINE_BYTES_MAX,
+    APPLY_INLINE_ENTRIES_MAX,
+    APPLY_INLINE_IN_A_ROW,
+    APPLY_INLINE_S,
 )
-from raftdjango.node.pace import Pace
+from raftdjango.node.raft.pace import Pace
 
 if TYPE_CHECKING:
     import asyncio
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 THREAD_IN_A_ROW = 2
-"""How many batches of every `APPLY_HERE_IN_A_ROW` always go to the thread.
+"""How many batches of every `APPLY_INLINE_IN_A_ROW` always go to the thread.
 
 The first runs SQLite's checkpoint. The second takes the sync with which SQLite restarts its
 write-ahead log.
@@ -94,7 +94,7 @@ class ApplierRunner:
         self._on_fault = on_fault
         self._now = now
         self._batches = THREAD_IN_A_ROW
-        self._pace = Pace(APPLY_HERE_S)
+        self._pace = Pace(APPLY_INLINE_S)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
         self._backlog: deque[Entry] = deque()
         """The entries that the thread has dequeued and not applied yet. Only the thread uses it."""
@@ -107,7 +107,7 @@ class ApplierRunner:
         """The index of the last entry whose result the event loop has received from the thread."""
         self._ended = False
         """Whether the runner has stopped or failed. It then begins no further batch."""
-        self.winners = Winners()
+        self.winners = ConflictWinners()
         self._put_bytes = 0
         self._done_bytes = 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -125,12 +125,12 @@ class ApplierRunner:
         size = data_bytes(entries)
         self._put_bytes += size
         if self._reported_index == self._queued_index:  # The thread is idle.
-            number, self._batches = self._batches % APPLY_HERE_IN_A_ROW, self._batches + 1
+            number, self._batches = self._batches % APPLY_INLINE_IN_A_ROW, self._batches + 1
             if (
                 number >= THREAD_IN_A_ROW
                 and self._pace.is_fast
-                and len(entries) <= APPLY_HERE_ENTRIES_MAX
-                and size <= APPLY_HERE_BYTES_MAX
+                and len(entries) <= APPLY_INLINE_ENTRIES_MAX
+                and size <= APPLY_INLINE_BYTES_MAX
                 and self._apply_on_loop(entries)
             ):
                 return

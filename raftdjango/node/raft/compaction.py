@@ -20,7 +20,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
-from raftdjango.node.limits import AWAY_MS, LOG_GOES_BYTES, LOG_HELD_UP_BYTES, LOG_KEPT_BYTES
+from raftdjango.node.limits import AWAY_MS, LOG_COMPACT_BYTES, LOG_HELD_UP_BYTES, LOG_KEPT_BYTES
 from raftdjango.node.raft.loop import monotonic_ms
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 
-class Compaction:
+class LogCompactor:
     """Compacts one group's log. It is used on the event loop, and syncs in threads."""
 
     def __init__(
@@ -99,7 +99,7 @@ class Compaction:
         if (
             is_idle
             and index > self._synced_index
-            and self._bytes_through(self._discardable_index(index)) >= LOG_GOES_BYTES
+            and self._bytes_through(self._discardable_index(index)) >= LOG_COMPACT_BYTES
         ):
             self._begin(self._sync(index))
 

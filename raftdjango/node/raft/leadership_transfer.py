@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from raftdjango.node.proposals.pending import Proposals
-    from raftdjango.node.raft.loop import Consensus
+    from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.state import GroupState
     from raftdjango.write_lock.node import Locks
 
@@ -44,10 +44,10 @@ class LeadershipTransfer:
     """Hands the leadership of one group over, or takes it. Used only on the event loop."""
 
     def __init__(
-        self, state: GroupState, consensus: Consensus, proposals: Proposals, locks: Locks
+        self, state: GroupState, raft_loop: RaftLoop, proposals: Proposals, locks: Locks
     ) -> None:
         self.state = state
-        self._consensus = consensus
+        self._raft_loop = raft_loop
         self._proposals = proposals
         self._locks = locks
         # The event loop keeps only weak references to its tasks.
@@ -78,7 +78,7 @@ class LeadershipTransfer:
                     "Group %s: %s does not take leadership over: %s", state.name, to, refusal
                 )
             return
-        self._consensus.touch()
+        self._raft_loop.touch()
         if await until(lambda: state.role is not Role.LEADER, TRANSFER_S):
             how = "handed over" if state.term > term else "given up: too few others are left"
             logger.info("Group %s: leadership was %s", state.name, how)
@@ -109,11 +109,11 @@ class LeadershipTransfer:
         token, term = proposal_ids.next(), state.term
         answers: list[LockState] = []
         deadline = state.now() + LEGACY_LOCK_WAIT_S
-        self._locks.take(LockRequest(proposal_id=token), deadline=deadline, told=answers.append)
+        self._locks.take(LockRequest(proposal_id=token), deadline=deadline, answered=answers.append)
         try:
-            has_lock = await until(lambda: bool(answers), LEGACY_LOCK_WAIT_S) and answers[0].begun
+            has_lock = await until(lambda: bool(answers), LEGACY_LOCK_WAIT_S) and answers[0].granted
             if has_lock and state.term == term and state.leader and not state.stopping:
-                self._consensus.receive(TimeoutNow(term, state.leader))
+                self._raft_loop.receive(TimeoutNow(term, state.leader))
                 await until(lambda: state.term > term, TRANSFER_S)
         finally:
             self._locks.end(token)

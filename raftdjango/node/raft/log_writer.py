@@ -20,8 +20,8 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
 from raftcore.types import data_bytes
-from raftdjango.node.limits import LOG_HERE_BYTES_MAX, LOG_HERE_ENTRIES_MAX, LOG_HERE_S
-from raftdjango.node.pace import Pace
+from raftdjango.node.limits import LOG_INLINE_BYTES_MAX, LOG_INLINE_ENTRIES_MAX, LOG_INLINE_S
+from raftdjango.node.raft.pace import Pace
 
 if TYPE_CHECKING:
     import asyncio
@@ -60,7 +60,7 @@ class LogWriter:
         """The last ticket that the thread made durable."""
         self._is_delivery_posted = False
         self._ended = False
-        self._pace = Pace(LOG_HERE_S)
+        self._pace = Pace(LOG_INLINE_S)
         self._busy_since = 0.0
         self._put_bytes = 0
         self._done_bytes = 0
@@ -79,8 +79,8 @@ class LogWriter:
         if not (
             self._reported_ticket == self._queued_ticket  # The thread is idle.
             and self._pace.is_fast
-            and len(effect.entries) <= LOG_HERE_ENTRIES_MAX
-            and size <= LOG_HERE_BYTES_MAX
+            and len(effect.entries) <= LOG_INLINE_ENTRIES_MAX
+            and size <= LOG_INLINE_BYTES_MAX
             and self._store.has_room(size)
         ):
             self._busy_since = self._busy_since or self._now()
@@ -176,5 +176,5 @@ class LogWriter:
         self.syncs += 1
         self._done_bytes += size
         # A large batch is slow on any disk, so it says nothing about this one.
-        if size <= LOG_HERE_BYTES_MAX:
+        if size <= LOG_INLINE_BYTES_MAX:
             self._pace.took(self._now() - started_at)

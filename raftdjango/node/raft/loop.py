@@ -42,7 +42,7 @@ def monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-class Consensus:
+class RaftLoop:
     """Drives the core of one group, and owns its timer. It is used on the event loop only."""
 
     def __init__(
@@ -55,7 +55,7 @@ class Consensus:
         flush: Callable[[], None],
         apply: Callable[[tuple[Entry, ...]], None],
         compact: Callable[[Compact], None],
-        on_lacking: Callable[[SendSnapshot], None],
+        on_snapshot_needed: Callable[[SendSnapshot], None],
         on_role: Callable[[RoleChanged], None],
         on_reads: Callable[[Sequence[ReadReady | ReadRefused]], None],
         on_failure: Callable[[BaseException], None],
@@ -63,7 +63,7 @@ class Consensus:
         """Take the callbacks that carry out the core's effects.
 
         `send` only queues a message until `flush` is called. `persist` and `apply` may finish at
-        once, and call `persisted` or `applied` before they return. `on_lacking` is called for a
+        once, and call `persisted` or `applied` before they return. `on_snapshot_needed` is called for a
         member that needs entries which the log no longer has.
         """
         self.core = core
@@ -73,7 +73,7 @@ class Consensus:
         self._flush = flush
         self._apply = apply
         self._compact = compact
-        self._on_lacking = on_lacking
+        self._on_lacking = on_snapshot_needed
         self._on_role = on_role
         self._on_reads = on_reads
         self._on_failure = on_failure

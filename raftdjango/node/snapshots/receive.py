@@ -35,15 +35,15 @@ from raftdjango.entries import LEVEL, member_name
 from raftdjango.node.bootstrap.decisions import NO_MEMBER, configured_identity, removed
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.free_space import is_full, shortage
+from raftdjango.node.health.free_space import is_full, shortage
 from raftdjango.node.legacy_workers import applier_waits
+from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.startup_checks import forget_stop_index
-from raftdjango.node.transport.calls import Caller, CallRefused, Peer
+from raftdjango.node.transport.calls import CallRefused, Peer, PostClient
 from raftdjango.node.transport.signing import SignatureRefused, Signer
 from raftdjango.node.transport.transport import copy_path, members_path
 from raftdjango.node.verify.divergence_marker import mark_replaced
-from raftdjango.node.versions import differences, versions
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
 
 if TYPE_CHECKING:
@@ -228,7 +228,7 @@ class SnapshotReceiver:
         """Download this peer's snapshot and return its metadata, or None after `stop`."""
         if self._join is not None:
             self._request_membership(peer, self._join)
-        caller = Caller(RESPONSE_TIMEOUT_S, peer, self._signer)
+        caller = PostClient(RESPONSE_TIMEOUT_S, peer, self._signer)
         try:
             while not (head := self._ask(caller, CopyPart(index_min=self._index_min))).name:
                 if self._stop.wait(ASK_AGAIN_S):
@@ -255,7 +255,7 @@ class SnapshotReceiver:
         )
         return meta
 
-    def _download(self, caller: Caller, head: CopyPart) -> bool:
+    def _download(self, caller: PostClient, head: CopyPart) -> bool:
         """Write the pieces of a snapshot to the local file. Return False after `stop`."""
         digest, offset, logged_at = hashlib.sha256(), 0, time.monotonic()
         with self._path.open("wb") as file:
@@ -302,7 +302,7 @@ class SnapshotReceiver:
         join.level = LEVEL
         path = members_path(self._identity.group)
         asked = Peer(peer.node_id, [peer.url], path, ca_file=peer.ca_file)
-        caller = Caller(RESPONSE_TIMEOUT_S, asked, self._signer)
+        caller = PostClient(RESPONSE_TIMEOUT_S, asked, self._signer)
         try:
             reply = caller.post(Batch(join=join).SerializeToString(), self._sender)
         except requests.RequestException as error:
@@ -319,7 +319,7 @@ class SnapshotReceiver:
         for difference in differences(peer.node_id, reply.join.versions):
             logger.warning("%s", difference)
 
-    def _ask(self, caller: Caller, wanted: CopyPart) -> CopyPart:
+    def _ask(self, caller: PostClient, wanted: CopyPart) -> CopyPart:
         """Send one request and return the response.
 
         The request for a piece is retried if the connection breaks, so that the download resumes.

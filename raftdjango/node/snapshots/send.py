@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.codec import encode_snapshot_meta
 from raftdjango.applier import copy_database, open_database
-from raftdjango.node.free_space import shortage
+from raftdjango.node.health.free_space import shortage
 from raftdjango.node.limits import COPY_IDLE_S, COPY_PIECE_BYTES, LOG_KEPT_BYTES
 from raftdjango.system_tables.schema import read_state
 from raftdjango.wire.peer_pb2 import CopyPart

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
 from raftdjango.node.data_dir import sync_folder
-from raftdjango.node.free_space import shortage
+from raftdjango.node.health.free_space import shortage
 from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES
 from raftdjango.wire.peer_pb2 import CopyPart
 
@@ -60,7 +60,7 @@ class _Upload:
         self._synced = self.size
 
 
-class GivenFiles:
+class UploadedFiles:
     """The uploaded files of one group. Several threads may use it."""
 
     def __init__(self, folder: Path, database: Path) -> None:
@@ -118,7 +118,7 @@ class GivenFiles:
             raise OSError("another file is on its way there; wait until that is over")
         self._drop()  # A machine sends one file at a time, so it has given up its earlier upload.
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        if why := no_room(self._folder, self._database, request.size):
+        if why := space_problem(self._folder, self._database, request.size):
             raise OSError(why)
         path = self._folder / f"{request.digest.hex()}.part"
         self._upload = _Upload(path, request.digest, request.name)
@@ -136,7 +136,7 @@ class GivenFiles:
             self._upload = None
 
 
-def no_room(folder: Path, database: Path, size: int) -> str:
+def space_problem(folder: Path, database: Path, size: int) -> str:
     """Return a message if there is too little space to restore a file of this size, else "".
 
     The file needs its size three times: as an upload, in SQLite's write-ahead log and in the

@@ -23,14 +23,14 @@ from raftcore.codec import decode_message, encode_message
 from raftcore.errors import Malformed
 from raftcore.messages import AppendEntries, ReadIndex, ReadIndexResponse
 from raftcore.types import EntryKind, data_bytes
-from raftdjango.node.transport.port import Forward
+from raftdjango.node.transport.interface import Forward
 from raftdjango.wire import peer_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from raftdjango.node.bootstrap.decisions import Nodes
-    from raftdjango.node.transport.port import PeerItem
+    from raftdjango.node.transport.interface import PeerItem
 
 NEWER_MESSAGES = (ReadIndex, ReadIndexResponse)
 """The types of Raft messages that a peer of an earlier release may not know."""

@@ -31,7 +31,7 @@ from raftdjango.wire.peer_pb2 import Batch, CopyPart, Join
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftdjango.node.transport.port import PeerItem
+    from raftdjango.node.transport.interface import PeerItem
     from raftdjango.node.transport.signing import Envelope, PeerIdentity, Signer
 
 logger = logging.getLogger("raftdjango.node")
@@ -95,13 +95,13 @@ class Peer:
         if moved != self._addresses:
             self._addresses, self.url = moved, moved[0]
 
-    def does_not_answer(self, url: str) -> None:
+    def try_next_address(self, url: str) -> None:
         """Switch to the peer's next address, unless `url` is no longer the one in use."""
         if url == self.url:
             place = self._addresses.index(url) + 1
             self.url = self._addresses[place % len(self._addresses)]
 
-    def is_up(self, lane: str) -> None:
+    def note_response(self, lane: str) -> None:
         """Record that the peer responded on a lane. Log it on first contact and on recovery."""
         if self._has_logged and not self._failures:
             return
@@ -110,7 +110,7 @@ class Peer:
         if not self._failures:
             logger.info("Peer %s (%s) answers.", self.node_id, self.url)
 
-    def is_down(self, lane: str, code: str, why: str) -> None:
+    def note_failure(self, lane: str, code: str, why: str) -> None:
         """Record a failure or a refusal on a lane. Log it unless this code is already recorded."""
         self._has_logged = True
         is_new = code not in self._failures.values()
@@ -199,7 +199,7 @@ def _describe(status: int, content: bytes) -> str:
 # -- POST ------------------------------------------------------------------------------------------
 
 
-class Caller:
+class PostClient:
     """Sends POST requests to one peer, one at a time. It blocks, so it is for threads."""
 
     def __init__(self, timeout_s: float, peer: Peer, signer: Signer) -> None:

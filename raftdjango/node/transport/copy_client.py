@@ -11,7 +11,7 @@ import requests
 
 from raftdjango.node.bootstrap.decisions import configured_identity
 from raftdjango.node.data_dir import open_identity
-from raftdjango.node.transport.calls import Caller, CallRefused, Peer
+from raftdjango.node.transport.calls import CallRefused, Peer, PostClient
 from raftdjango.node.transport.signing import PeerIdentity, SignatureRefused, Signer
 from raftdjango.node.transport.transport import copy_path
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
@@ -30,7 +30,7 @@ FIRST_ATTEMPTS = 2
 LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}  # noqa: S104
 
 
-class Lines:
+class CopyClients:
     """Creates clients for the nodes of one group, which all sign as this machine's node."""
 
     def __init__(self, settings: Settings, group: str) -> None:
@@ -42,7 +42,7 @@ class Lines:
             group, settings.node_id, settings.nodes, identity.incarnation, identity.cluster_id
         )
 
-    def to(self, name: str, addresses: Iterable[str]) -> Line:
+    def to(self, name: str, addresses: Iterable[str]) -> CopyClient:
         """Return a client for the named node. It tries the URL in `NODES`, then `addresses`.
 
         This machine's own node is called at its listening address, which bypasses any proxy.
@@ -57,15 +57,15 @@ class Lines:
         if not known:
             raise OSError("its address is not known")
         peer = Peer(name, known, copy_path(self._group), ca_file=self._settings.ca_file)
-        return Line(peer, self._signer, self._sender)
+        return CopyClient(peer, self._signer, self._sender)
 
 
-class Line:
+class CopyClient:
     """A client for the `copy` endpoint of one node."""
 
     def __init__(self, peer: Peer, signer: Signer, sender: PeerIdentity) -> None:
         self._peer = peer
-        self._caller = Caller(TIMEOUT_S, peer, signer)
+        self._caller = PostClient(TIMEOUT_S, peer, signer)
         self._sender = sender
         self._has_answered = False
 
@@ -76,7 +76,7 @@ class Line:
             try:
                 answer = self._caller.post(request, self._sender).copy
             except requests.RequestException:
-                self._peer.does_not_answer(self._peer.url)
+                self._peer.try_next_address(self._peer.url)
                 continue
             except (CallRefused, SignatureRefused) as error:
                 raise OSError(str(error)) from error

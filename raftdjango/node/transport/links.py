@@ -32,7 +32,7 @@ from raftcore.messages import (
 )
 from raftdjango.node.bootstrap.decisions import PeerRefused
 from raftdjango.node.transport.batches import OVERHEAD_BYTES, cut, encode_batch, size_of
-from raftdjango.node.transport.calls import UNREACHABLE, Caller, CallRefused, open_stream
+from raftdjango.node.transport.calls import UNREACHABLE, CallRefused, PostClient, open_stream
 from raftdjango.node.transport.signing import SignatureRefused, frame_keys
 from raftdjango.node.transport.stream import PeerStream
 from raftdjango.wire.peer_pb2 import LockMessage, MemberFacts
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
     from raftdjango.node.bootstrap.decisions import Nodes
     from raftdjango.node.transport.calls import Peer
-    from raftdjango.node.transport.port import PeerItem
+    from raftdjango.node.transport.interface import PeerItem
     from raftdjango.node.transport.signing import Envelope, PeerIdentity, Signer
 
 logger = logging.getLogger("raftdjango.node")
@@ -82,7 +82,7 @@ class LinkOwner(Protocol):
 
     def introduction(self) -> bytes: ...
 
-    def take(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None: ...
+    def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None: ...
 
     def undelivered(self, to: str, items: Sequence[PeerItem]) -> None: ...
 
@@ -93,7 +93,7 @@ class LinkOwner(Protocol):
     def refused(self, sender: PeerIdentity, refusal: CallRefused) -> None: ...
 
 
-class Link:
+class PeerLink:
     """The two lanes to one peer, and the transport's latest decision about admitting that peer."""
 
     def __init__(self, settings: Settings, peer: Peer, signer: Signer, owner: LinkOwner) -> None:
@@ -300,7 +300,7 @@ class Lane:
             async with asyncio.timeout(STABLE_S):
                 await self._outgoing_ended.wait()
             return  # Most likely the peer no longer admits this node, and has logged why.
-        self._peer.is_up(self.name)
+        self._peer.note_response(self.name)
         await self._outgoing_ended.wait()
 
     @property
@@ -317,7 +317,7 @@ class Lane:
 
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
         """Pass items from the peer on to the transport, which may raise `PeerRefused`."""
-        self._owner.take(sender, items)
+        self._owner.deliver(sender, items)
 
     def on_writable(self, stream: PeerStream) -> None:
         """Resume sending, because a stream accepts data again."""
@@ -333,7 +333,7 @@ class Lane:
         elif stream is self.incoming:
             self.incoming = None
         if why:
-            self._peer.is_down(self.name, code, why)
+            self._peer.note_failure(self.name, code, why)
         if self._loop is not None:
             self._owner.cut_off(self._peer.node_id)
 
@@ -343,7 +343,7 @@ class Lane:
         """Send the queued items in POST requests for `POST_S` seconds."""
         loop = asyncio.get_running_loop()
         until = loop.time() + POST_S
-        caller = Caller(self._post_timeout_s, self._peer, self._signer)
+        caller = PostClient(self._post_timeout_s, self._peer, self._signer)
         thread = ThreadPoolExecutor(1, f"raft-post-{self._peer.node_id}")
         try:
             while loop.time() < until:
@@ -352,8 +352,8 @@ class Lane:
                         reply = await loop.run_in_executor(
                             thread, caller.post, batch, self._owner.identity
                         )
-                        self._peer.is_up(self.name)
-                        self._owner.take(reply.sender, reply.items)
+                        self._peer.note_response(self.name)
+                        self._owner.deliver(reply.sender, reply.items)
                     self._posted = []
                 else:
                     self._has_items.clear()
@@ -385,12 +385,12 @@ class Lane:
                 pass
             case OSError():
                 code, detail = UNREACHABLE, f"not reachable ({_reason(error)})"
-                self._peer.does_not_answer(url)
+                self._peer.try_next_address(url)
             case _:
                 # The lane must survive any error, or the peer would be cut off for good.
                 logger.error("Peer %s: a batch was dropped.", self._peer.node_id, exc_info=error)
                 code, detail = "error", "a batch was dropped, see above"
-        self._peer.is_down(self.name, code, detail)
+        self._peer.note_failure(self.name, code, detail)
         lost, self._posted = self._posted, []
         if self.incoming is None:
             lost += self._queue

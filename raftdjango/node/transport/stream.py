@@ -30,7 +30,7 @@ from raftdjango.wire.peer_pb2 import Batch, NodeIdentity
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdjango.node.transport.port import PeerItem
+    from raftdjango.node.transport.interface import PeerItem
     from raftdjango.node.transport.signing import PeerIdentity
 
 logger = logging.getLogger("raftdjango.node")

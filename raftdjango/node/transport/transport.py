@@ -29,7 +29,7 @@ from raftdjango.node.transport.batches import (
     nodes_of,
 )
 from raftdjango.node.transport.calls import Peer
-from raftdjango.node.transport.links import Link
+from raftdjango.node.transport.links import PeerLink
 from raftdjango.node.transport.signing import Signer
 from raftdjango.wire.peer_pb2 import Batch, Fragment
 
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftdjango.conf import Settings
-    from raftdjango.node.bootstrap.decisions import Forming, Nodes
+    from raftdjango.node.bootstrap.decisions import Nodes, Roster
     from raftdjango.node.transport.calls import CallRefused
-    from raftdjango.node.transport.port import PeerItem, Receiver
+    from raftdjango.node.transport.interface import PeerItem, Receiver
     from raftdjango.node.transport.signing import Envelope, PeerIdentity
 
 logger = logging.getLogger("raftdjango.node")
@@ -83,19 +83,19 @@ class Transport:
         group: str,
         node_id: str,
         *,
-        forming: Forming,
+        roster: Roster,
         receiver: Receiver,
     ) -> None:
         self.group = group
-        self.forming = forming
+        self.roster = roster
         self.signer = Signer(group, node_id, settings.secret, settings.secret_fallbacks)
         self._receiver = receiver
         self._settings = settings
         self._path = messages_path(group)
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._links: dict[str, Link] = {}
+        self._links: dict[str, PeerLink] = {}
         """The link to each peer, by the peer's name."""
-        self._unflushed: dict[Link, None] = {}
+        self._unflushed: dict[PeerLink, None] = {}
         self._flush_is_due = False
         self._strangers: dict[str, str] = {}
         """The last refusal code for each non-member, so that each refusal is logged only once."""
@@ -117,19 +117,19 @@ class Transport:
 
     def on_members(self) -> None:
         """Add, remove and redirect links, so that they match the members and their addresses."""
-        members = self.forming.members
+        members = self.roster.members
         self._strangers.clear()
         for name in [name for name in self._links if name not in members]:
             self._links.pop(name).stop()
             self._assemblies.pop(name, None)
         for name in [name for name in members if name != self.identity.node_id]:
             if (link := self._links.get(name)) is not None:
-                link.peer.move(self.forming.addresses(name))
+                link.peer.move(self.roster.addresses(name))
                 continue
             peer = Peer(
-                name, self.forming.addresses(name), self._path, ca_file=self._settings.ca_file
+                name, self.roster.addresses(name), self._path, ca_file=self._settings.ca_file
             )
-            link = Link(self._settings, peer, self.signer, self)
+            link = PeerLink(self._settings, peer, self.signer, self)
             self._links[name] = link
             if self._loop is not None:
                 link.start(self._loop)
@@ -147,9 +147,9 @@ class Transport:
         """Queue an item until the next `flush`. Drop it if the queue is full."""
         name = member_name(to)
         link = self._links.get(name)
-        if link is None or self.forming.members[name].node_id != to:
+        if link is None or self.roster.members[name].node_id != to:
             return  # Another machine has taken that member's place.
-        if type(item) not in _SENDER_FIELDS or self.forming.lets_out(item):
+        if type(item) not in _SENDER_FIELDS or self.roster.lets_out(item):
             link.send(item)
             self._unflushed[link] = None
 
@@ -162,7 +162,7 @@ class Transport:
 
     # -- in ------------------------------------------------------------------------------------
 
-    def meet(self, sender: PeerIdentity, introduction: Batch) -> None:
+    def admit_stream(self, sender: PeerIdentity, introduction: Batch) -> None:
         """Admit a peer that asks for a stream, or raise `PeerRefused`.
 
         The peer may have joined while this node was down, and may be the only node that can lead.
@@ -170,20 +170,20 @@ class Transport:
         members that the peer sends along, if that is newer. The table is committed.
         """
         me, table = self.identity, introduction.members
-        known = self.forming.members.get(sender.node_id)
+        known = self.roster.members.get(sender.node_id)
         is_new = known is None or known.incarnation != sender.incarnation
         if (
             is_new
             and me.cluster
             and sender.cluster == me.cluster
-            and table.index > self.forming.rows_index
+            and table.index > self.roster.rows_index
         ):
             rows = [
                 MemberRow(row.id, row.url, row.incarnation, MemberRole(row.role))
                 for row in table.rows
             ]
             if any(row.node_id == self._member_id(me.node_id) for row in rows):
-                self.forming.has_members(rows, table.index)
+                self.roster.set_members(rows, table.index)
                 self.on_members()
         self.admit(sender, nodes_of(introduction))
 
@@ -202,18 +202,18 @@ class Transport:
         """
         self.admit(sender, nodes_of(batch))
         if not batch.HasField("fragment"):
-            self.take(sender, decode_batch(batch))
+            self.deliver(sender, decode_batch(batch))
             return Batch()
         bytes_max = self._settings.transaction_bytes_max + OVERHEAD_BYTES
         assembly = self._assemblies.setdefault(sender.node_id, Assembly(bytes_max))
         piece = batch.fragment
         items = assembly.add(piece)
         if items is not None:
-            self.take(sender, items)
+            self.deliver(sender, items)
         received = len(assembly) if items is None else piece.size
         return Batch(fragment=Fragment(digest=piece.digest, received=received))
 
-    def take(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
+    def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
         """Pass the items that `sender` may send to the receiver, or raise `PeerRefused`."""
         self.admit(sender)
         member = self._member_id(sender.node_id)
@@ -224,7 +224,7 @@ class Transport:
             # A machine that lost its disk and joined again has forgotten its votes, so it must not
             # speak under its old member id.
             if role is None or (
-                getattr(item, role) == member and self.forming.lets_in(sender, item)
+                getattr(item, role) == member and self.roster.lets_in(sender, item)
             ):
                 allowed.append(item)
         if allowed:
@@ -236,19 +236,19 @@ class Transport:
         `nodes` is the sender's `NODES` setting, which only appears in the error message.
         """
         link = self._links.get(sender.node_id)
-        if link is not None and link.admitted == (sender, self.forming.revision):
+        if link is not None and link.admitted == (sender, self.roster.revision):
             return
         try:
-            self.forming.admit(sender, lambda: nodes)
+            self.roster.admit(sender, lambda: nodes)
             if link is None:
                 # The roster knows the member, but `on_members` has not made its link yet.
                 raise PeerRefused("not_a_member", f"Node {sender.node_id!r} is not known here.")
         except PeerRefused as error:
             self._log_refusal(sender.node_id, link, error)
             raise
-        link.admitted, link.refused = (sender, self.forming.revision), ""
+        link.admitted, link.refused = (sender, self.roster.revision), ""
 
-    def _log_refusal(self, name: str, link: Link | None, error: PeerRefused) -> None:
+    def _log_refusal(self, name: str, link: PeerLink | None, error: PeerRefused) -> None:
         before = link.refused if link is not None else self._strangers.get(name)
         if before != error.code:
             logger.warning("Group %r refuses a peer: %s", self.group, error.detail)
@@ -262,12 +262,12 @@ class Transport:
     @property
     def identity(self) -> PeerIdentity:
         """The identity that this node sends with its messages."""
-        return self.forming.identity
+        return self.roster.identity
 
     @property
     def nodes(self) -> Nodes:
         """The nodes with which this node would bootstrap a cluster."""
-        return self.forming.nodes
+        return self.roster.nodes
 
     def introduction(self) -> bytes:
         """Return the batch with which this node asks a peer for a stream.
@@ -277,8 +277,8 @@ class Transport:
         if not self.identity.cluster:
             return encode_batch([], bootstrap_nodes=self.nodes)
         batch = Batch()
-        batch.members.index = self.forming.rows_index
-        for row in self.forming.rows.values():
+        batch.members.index = self.roster.rows_index
+        for row in self.roster.rows.values():
             batch.members.rows.add(
                 id=row.node_id, url=row.url, incarnation=row.incarnation, role=row.role
             )
@@ -302,11 +302,11 @@ class Transport:
         with contextlib.suppress(PeerRefused):
             self.admit(sender)
         # If the database was lost, only the log still has the cluster id.
-        mine = self.forming.identity.cluster or self.forming.identity.logged
+        mine = self.roster.identity.cluster or self.roster.identity.logged
         if refusal.code in NO_MEMBER and sender.cluster == mine:
             self._receiver.on_no_member(refusal.applied_index)
 
     def _member_id(self, name: str) -> str:
         """Return the id under which Raft knows the peer with this name."""
-        member = self.forming.members.get(name)
+        member = self.roster.members.get(name)
         return name if member is None else member.node_id

@@ -26,16 +26,16 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.applier import open_database
+from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.entries import RESTORE_LEVEL, Compare
-from raftdjango.node.transport.copy_client import Line, Lines
+from raftdjango.node.transport.copy_client import CopyClient, CopyClients
 from raftdjango.node.verify.divergence_marker import (
     COPIES_MAX,
     DivergenceMarker,
     read_marker,
     write_marker,
 )
-from raftdjango.sql.digests import tables_digest, user_tables
-from raftdjango.system_tables.schema import own_tables
+from raftdjango.system_tables.schema import existing_system_tables
 from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class Verifier:
         `reopen` reopens it with the same database, and `fetch_snapshot` with another member's.
         """
         self._state = state
-        self._forming = opened.forming
+        self._roster = opened.roster
         self._proposals = proposals
         self._refuse_requests = leave_service
         self._fetch_snapshot = fetch_snapshot
@@ -151,7 +151,7 @@ class Verifier:
 
     def _answer_digests(self, index: int) -> CopyPart:
         """Return the digests as of this entry. An empty response means "ask again"."""
-        if self._forming.is_left_out:
+        if self._roster.is_left_out:
             return CopyPart(refusal="it waits to be let into the cluster")
         with self._lock:
             if index == self._failed[0]:
@@ -233,7 +233,7 @@ class Verifier:
 
     def _compare(self, index: int, mine: Digests) -> list[str] | None:
         """Return the tables in which this node differs from the majority, or None if undecided."""
-        lines = Lines(self._opened.settings, self._state.name)
+        lines = CopyClients(self._opened.settings, self._state.name)
         theirs: list[Digests] = []
         if not (others := self._others()):
             return []  # The only node of a cluster is right by definition.
@@ -243,8 +243,8 @@ class Verifier:
                     theirs.append(ask_digests(line, index, self._stop.wait))
             except OSError as error:
                 logger.info("%s does not take part in a comparison: %s", name, error)
-        odd = odd_tables(mine, theirs, suspect=self._marker.is_suspect)
-        if not odd and (unsure := odd_tables(mine, theirs, suspect=True)):
+        odd = diverging_tables(mine, theirs, suspect=self._marker.is_suspect)
+        if not odd and (unsure := diverging_tables(mine, theirs, suspect=True)):
             logger.critical(
                 "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells "
                 "which is right. On a machine whose database is wrong: manage.py raftctl resync.",
@@ -256,9 +256,9 @@ class Verifier:
         return odd if theirs else None
 
     def _others(self) -> list[tuple[str, Sequence[str]]]:
-        forming = self._forming
+        roster = self._roster
         me = self._opened.settings.node_id
-        return [(name, forming.addresses(name)) for name in sorted(forming.members) if name != me]
+        return [(name, roster.addresses(name)) for name in sorted(roster.members) if name != me]
 
     # -- on the loop -------------------------------------------------------------------------------
 
@@ -365,12 +365,12 @@ def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Dig
         "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
     ).fetchall()
     digests = {SCHEMA: hashlib.sha256(repr(declared).encode()).hexdigest()}
-    for name in [*user_tables(connection), *own_tables(connection)]:
+    for name in [*user_tables(connection), *existing_system_tables(connection)]:
         digests[name] = tables_digest(connection, [name], pause).hex()
     return digests
 
 
-def ask_digests(line: Line, index: int, wait: Callable[[float], object]) -> Digests:
+def ask_digests(line: CopyClient, index: int, wait: Callable[[float], object]) -> Digests:
     """Poll a node until it has its digests as of entry `index`, or raise `OSError`.
 
     `wait(seconds)` sleeps between two requests, and returns true to give up.
@@ -383,7 +383,7 @@ def ask_digests(line: Line, index: int, wait: Callable[[float], object]) -> Dige
     return digests
 
 
-def odd_tables(mine: Digests, theirs: Sequence[Digests], *, suspect: bool) -> list[str]:
+def diverging_tables(mine: Digests, theirs: Sequence[Digests], *, suspect: bool) -> list[str]:
     """Return the tables whose digest on this node differs from the most common one.
 
     If no digest has a majority, as when only one other node has answered, a `suspect` node is taken

@@ -12,7 +12,7 @@ from raftdjango.entries import MalformedCommand, decode_command
 from raftdjango.wire import worker_pb2
 
 
-class Taken(NamedTuple):
+class ParsedRequest(NamedTuple):
     """A parsed request. Use `command`, because `request` copies the bytes on every access."""
 
     request: worker_pb2.Request
@@ -28,23 +28,23 @@ class Taken(NamedTuple):
         return self.known_fault
 
 
-def take(frame: bytes) -> Taken:
+def parse_frame(frame: bytes) -> ParsedRequest:
     """Parse a frame, or raise `DecodeError`.
 
     The command is validated later, because that is faster for a whole batch in a row.
     """
     request = worker_pb2.Request.FromString(frame)
     if request.WhichOneof("body") != "propose":
-        return Taken(request, b"", "")
-    return Taken(request, request.propose.command, None)
+        return ParsedRequest(request, b"", "")
+    return ParsedRequest(request, request.propose.command, None)
 
 
-def take_large(buffer: bytearray, start: int, end: int) -> Taken:
+def parse_large_frame(buffer: bytearray, start: int, end: int) -> ParsedRequest:
     """Parse and validate the frame in `buffer[start:end]`, and clear the buffer. For a thread."""
     with memoryview(buffer) as view:
         frame = bytes(view[start:end])
     buffer.clear()
-    parsed = take(frame)
+    parsed = parse_frame(frame)
     return parsed._replace(known_fault=parsed.fault())
 
 

@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, Protocol
 from google.protobuf.message import DecodeError
 
 from raftdjango.node.limits import (
-    CHANNEL_CONNECTIONS_MAX,
-    CHANNEL_FRAME_OVERHEAD,
-    CHANNEL_INPUT_BYTES_MAX,
+    WORKER_CONNECTIONS_MAX,
+    WORKER_FRAME_OVERHEAD,
+    WORKER_INPUT_BYTES_MAX,
 )
 from raftdjango.node.sockets import sending_at_once
-from raftdjango.node.worker_socket.frames import take, take_large
+from raftdjango.node.worker_socket.frames import parse_frame, parse_large_frame
 from raftdjango.wire import worker_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.node.worker_socket.frames import Taken
+    from raftdjango.node.worker_socket.frames import ParsedRequest
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -40,14 +40,14 @@ LARGE_FRAME_BYTES = 32 * 1024
 class Session(Protocol):
     """The handler of one connection's requests."""
 
-    def request(self, parsed: Taken) -> None:
+    def request(self, parsed: ParsedRequest) -> None:
         """Handle a request, and answer it through the session's connection."""
 
     def closed(self) -> None:
         """Handle the end of the connection. Proposals that the worker has made continue."""
 
 
-class Channel:
+class WorkerSocket:
     """The listening socket of one group. It limits the connections and their unfinished frames."""
 
     def __init__(
@@ -60,7 +60,7 @@ class Channel:
         self._connections: set[Connection] = set()
         self._input_bytes = 0
         self._paused: list[Connection] = []
-        self.frame_bytes_max = command_bytes_max + CHANNEL_FRAME_OVERHEAD
+        self.frame_bytes_max = command_bytes_max + WORKER_FRAME_OVERHEAD
 
     def __len__(self) -> int:
         return len(self._connections)
@@ -89,7 +89,7 @@ class Channel:
 
     def open_session(self, connection: Connection) -> Session | None:
         """Return a session for a new connection, or None if there are too many connections."""
-        if len(self._connections) >= CHANNEL_CONNECTIONS_MAX:
+        if len(self._connections) >= WORKER_CONNECTIONS_MAX:
             return None
         self._connections.add(connection)
         return self._session(connection)
@@ -105,7 +105,7 @@ class Channel:
 
         If not, the connection must pause until its `retry_reservation` is called.
         """
-        if self._input_bytes and self._input_bytes + size > CHANNEL_INPUT_BYTES_MAX:
+        if self._input_bytes and self._input_bytes + size > WORKER_INPUT_BYTES_MAX:
             self._paused.append(connection)
             return False
         self._input_bytes += size
@@ -122,7 +122,7 @@ class Channel:
 class Connection(asyncio.Protocol):
     """One worker's connection. It turns bytes into requests, and answers into bytes."""
 
-    def __init__(self, socket: Channel) -> None:
+    def __init__(self, socket: WorkerSocket) -> None:
         self._socket = socket
         self._transport: asyncio.Transport | None = None
         self._session: Session | None = None
@@ -248,7 +248,7 @@ class Connection(asyncio.Protocol):
 
     def _handle_frame(self, frame: bytes) -> None:
         try:
-            parsed = take(frame)
+            parsed = parse_frame(frame)
         except DecodeError:
             self._not_a_request()
             return
@@ -259,10 +259,10 @@ class Connection(asyncio.Protocol):
         """Give `buffer` to a thread, which parses its first frame. Later frames wait meanwhile."""
         self._parsing = True
         loop = asyncio.get_running_loop()
-        future = loop.run_in_executor(None, take_large, buffer, HEADER_BYTES, end)
+        future = loop.run_in_executor(None, parse_large_frame, buffer, HEADER_BYTES, end)
         future.add_done_callback(self._on_parsed)
 
-    def _on_parsed(self, future: asyncio.Future[Taken]) -> None:
+    def _on_parsed(self, future: asyncio.Future[ParsedRequest]) -> None:
         self._parsing = False
         if future.cancelled() or self._session is None or self._transport is None:
             future.cancelled() or future.exception()
@@ -280,7 +280,7 @@ class Connection(asyncio.Protocol):
             self._process_buffer()
 
     def _not_a_request(self) -> None:
-        self.malformed(0, "a frame that is no request of the local channel")
+        self.malformed(0, "a frame that is no request of the worker socket")
 
     def _reserve(self, size: int) -> bool:
         """Reserve memory for the frame that is arriving. Return False if the frame has to wait."""

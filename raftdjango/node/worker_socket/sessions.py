@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import VerdictKind, encode_verdict
-from raftdjango.node.limits import CHANNEL_REQUESTS_MAX
+from raftdjango.node.limits import WORKER_REQUESTS_MAX
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire import worker_pb2
 
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.applier import Applied
-    from raftdjango.applier.winners import Winners
+    from raftdjango.applier.conflict_winners import ConflictWinners
     from raftdjango.node.legacy_workers import Leases
     from raftdjango.node.proposals.pending import Proposals
     from raftdjango.node.raft.group_commit import GroupCommit
     from raftdjango.node.raft.reads import IndexReads
     from raftdjango.node.state import GroupState
-    from raftdjango.node.worker_socket.frames import Taken
+    from raftdjango.node.worker_socket.frames import ParsedRequest
     from raftdjango.node.worker_socket.server import Connection
     from raftdjango.write_lock.node import Locks
 
@@ -49,7 +49,7 @@ class WorkerSession:
         locks: Locks,
         reads: IndexReads,
         leases: Leases,
-        winners: Winners,
+        winners: ConflictWinners,
         status: Callable[[], dict[str, Any]],
     ) -> None:
         self._state = state
@@ -68,7 +68,7 @@ class WorkerSession:
         self._locking: set[bytes] = set()
         """The ids of this worker's transactions that hold or wait for locks."""
 
-    def request(self, taken: Taken) -> None:
+    def request(self, taken: ParsedRequest) -> None:
         """Check a request and pass it to its handler, which answers now or later."""
         connection, request = self._connection, taken.request
         if connection is None:
@@ -80,7 +80,7 @@ class WorkerSession:
         handler = self._HANDLERS.get(body or "")
         if handler is None or not self._is_greeted:
             connection.malformed(request.sequence, "expected a hello first, then requests")
-        elif self._unanswered >= CHANNEL_REQUESTS_MAX:
+        elif self._unanswered >= WORKER_REQUESTS_MAX:
             connection.refuse(
                 request.sequence, worker_pb2.Refusal.BUSY, "too many unanswered requests"
             )
@@ -102,7 +102,7 @@ class WorkerSession:
         if hello.version != PROTOCOL_VERSION:
             connection.malformed(
                 sequence,
-                f"the worker speaks version {hello.version} of the local channel, the raftnode "
+                f"the worker speaks version {hello.version} of the worker protocol, the raftnode "
                 f"{PROTOCOL_VERSION}: restart both on the same release of raftdjango",
             )
             return
@@ -133,7 +133,7 @@ class WorkerSession:
             )
         return ""
 
-    def _propose(self, taken: Taken, deadline: float) -> None:
+    def _propose(self, taken: ParsedRequest, deadline: float) -> None:
         def submit() -> None:
             try:
                 self._submit(taken, deadline)
@@ -146,7 +146,7 @@ class WorkerSession:
         has_write_lock = taken.request.propose.proposal_id == self._locks.keeper.holder
         self._group_commit.add(submit, len(taken.command), at_once=has_write_lock)
 
-    def _submit(self, taken: Taken, deadline: float) -> None:
+    def _submit(self, taken: ParsedRequest, deadline: float) -> None:
         propose = taken.request.propose
         sequence = taken.request.sequence
         if fault := taken.fault():
@@ -186,7 +186,7 @@ class WorkerSession:
             outcome.winner_index = won or self._state.applied_index
         self._send(answer)
 
-    def _refresh(self, taken: Taken, deadline: float) -> None:
+    def _refresh(self, taken: ParsedRequest, deadline: float) -> None:
         sequence = taken.request.sequence
 
         def refreshed(result: int | NodeRefusal) -> None:
@@ -200,7 +200,7 @@ class WorkerSession:
         by_entry = taken.request.refresh.by_entry
         self._reads.refresh(deadline=deadline, refreshed=refreshed, by_entry=by_entry)
 
-    def _lease_keys(self, taken: Taken, deadline: float) -> None:
+    def _lease_keys(self, taken: ParsedRequest, deadline: float) -> None:
         sequence = taken.request.sequence
 
         def leased(result: range | NodeRefusal) -> None:
@@ -221,8 +221,8 @@ class WorkerSession:
             holds_lock=self._locks.is_held_by(self._locking),
         )
 
-    def _take_lock(self, taken: Taken, deadline: float) -> None:
-        sequence, take = taken.request.sequence, taken.request.take_turn
+    def _take_lock(self, taken: ParsedRequest, deadline: float) -> None:
+        sequence, take = taken.request.sequence, taken.request.lock
 
         def answered(lock: worker_pb2.LockState) -> None:
             if take.proposal_id not in self._locks:
@@ -236,14 +236,14 @@ class WorkerSession:
             self._refuse(sequence, self._proposals.closed)
             return
         self._locking.add(take.proposal_id)
-        self._locks.take(take, deadline=deadline, told=answered)
+        self._locks.take(take, deadline=deadline, answered=answered)
 
-    def _keep_lock(self, taken: Taken, deadline: float) -> None:
-        lock = self._locks.keep(taken.request.keep_turn.proposal_id)
+    def _keep_lock(self, taken: ParsedRequest, deadline: float) -> None:
+        lock = self._locks.keep(taken.request.keep_lock.proposal_id)
         self._send_lock_state(taken.request.sequence, lock)
 
-    def _end_lock(self, taken: Taken, deadline: float) -> None:
-        end, locks = taken.request.end_turn, self._locks
+    def _end_lock(self, taken: ParsedRequest, deadline: float) -> None:
+        end, locks = taken.request.unlock, self._locks
         if end.keep_rows:
             locks.unlock(end.proposal_id)
         else:
@@ -253,10 +253,10 @@ class WorkerSession:
 
     def _send_lock_state(self, sequence: int, lock: worker_pb2.LockState) -> None:
         answer = self._new_answer(sequence)
-        answer.turn.CopyFrom(lock)
+        answer.lock_state.CopyFrom(lock)
         self._send(answer)
 
-    def _get_status(self, taken: Taken, deadline: float) -> None:
+    def _get_status(self, taken: ParsedRequest, deadline: float) -> None:
         answer = self._new_answer(taken.request.sequence)
         answer.status.json = json.dumps(self._status())
         self._send(answer)
@@ -281,14 +281,14 @@ class WorkerSession:
         answer.refusal.message = refusal.message
         self._send(answer)
 
-    _HANDLERS: dict[str, Callable[[WorkerSession, Taken, float], None]] = {
+    _HANDLERS: dict[str, Callable[[WorkerSession, ParsedRequest, float], None]] = {
         "propose": _propose,
         "refresh": _refresh,
         "lease_keys": _lease_keys,
         "get_status": _get_status,
-        "take_turn": _take_lock,
-        "keep_turn": _keep_lock,
-        "end_turn": _end_lock,
+        "lock": _take_lock,
+        "keep_lock": _keep_lock,
+        "unlock": _end_lock,
     }
 
 

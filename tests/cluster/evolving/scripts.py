@@ -13,9 +13,9 @@ from django.core.management import call_command
 from django.db import connection, migrations, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import migration_lock
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import WriteSet, decode_command
+from raftdjango.management import migration_lock
 from tests.cluster.evolving.models import Book
 from tests.cluster.scripts import *  # noqa: F403
 from tests.waiting import wait_until

@@ -29,7 +29,7 @@ from demo_site.layout import (
     save_layout,
     saved_layout,
 )
-from demo_site.processes import Record, end, started_by_hand, wait_for_end
+from demo_site.processes import ProcessList, end, started_by_hand, wait_for_end
 from demo_site.supervisor import Child, Supervisor, child_environment
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class Command(BaseCommand):
         return layout
 
     def _refuse_if_running(self, folder: Path) -> None:
-        running = Record(folder).load()
+        running = ProcessList(folder).load()
         if running := [*running, *started_by_hand(folder, running)]:
             names = ", ".join(f"{process.name} ({process.pid})" for process in running)
             raise CommandError(
@@ -233,7 +233,7 @@ class Command(BaseCommand):
         self.stdout.write(f"  Its log: {log_path}\n  Stop it: {manage_command('demo --stop')}")
 
     def _stop(self, folder: Path) -> None:
-        record = Record(folder)
+        record = ProcessList(folder)
         running = record.load()
         by_hand = started_by_hand(folder, running)
         if not running and not by_hand:

@@ -56,7 +56,7 @@ def change_where(table: BlindTable, sql: str, parameters: Sequence[Any]) -> Chan
     columns = tuple(table.positions.get(clause.column, -1) for clause in clauses if clause.column)
     if -1 in columns or len(set(columns)) < len(columns):
         return None
-    if not table.spec.kept_unique.isdisjoint(columns):
+    if not table.spec.unique_columns.isdisjoint(columns):
         return None  # Whether a unique constraint fails depends on the order of the rows.
     if len(parameters) != sum(len(clause.conversions) for clause in clauses):
         return None

@@ -17,15 +17,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere
 from raftdjango.sql.determinism import is_literal
 from raftdjango.sql.quoting import quote
-from raftdjango.sql.tokenizer import QUOTED_NAME_PATTERN, TokenKind, tokenize
-from raftdjango.sql.values import NotBindable, bound_row, to_number, with_numbers
-from raftdjango.sql.values import converter
-from raftdjango.sql.values import size_of
+from raftdjango.sql.tokenizer import TokenKind, tokenize
+from raftdjango.sql.values import (
+    NotBindable,
+    bound_row,
+    to_number,
+    with_numbers,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.backends.sqlite3.capture.tables import TableSpec
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.entries import Row, Table
 
 BlindOperation = BlindInsert | BlindUpdate | BlindDelete | ChangeWhere

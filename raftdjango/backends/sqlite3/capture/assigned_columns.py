@@ -21,7 +21,7 @@ from raftdjango.exceptions import NotReplicable
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftdjango.backends.sqlite3.capture.tables import TableSpec
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import JournalRow
     from raftdjango.entries import Row
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from typing import Self
 
-    from raftdjango.backends.sqlite3.capture.tables import TableSpec
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
 
 JOURNAL = "raftdjango_journal"
 
@@ -83,7 +83,7 @@ class Guard:
         """The tables that were found replicable while `keeps_rows` was set."""
         self.transaction_open = False
         """Whether the backend has a transaction open, which allows savepoints and writes."""
-        self.let_pass = False
+        self.compiled_uncaptured_write = False
         """Whether a write was compiled that no capture trigger would stop if it ran again."""
         self.missing: str | None = None
         """A table without capture triggers that the last statement wanted to write."""
@@ -141,7 +141,7 @@ class Guard:
     @contextmanager
     def as_statement(self) -> Iterator[None]:
         """Enclose a statement that every node executes. It may be DDL, and is not captured."""
-        self.let_pass = True
+        self.compiled_uncaptured_write = True
         self._statements += 1
         try:
             yield
@@ -151,7 +151,7 @@ class Guard:
     @contextmanager
     def uncaptured(self) -> Iterator[None]:
         """Enclose a write that is not captured, because its rows stay in the local transaction."""
-        self.let_pass = self.keeps_rows = True
+        self.compiled_uncaptured_write = self.keeps_rows = True
         try:
             yield
         finally:

@@ -45,7 +45,7 @@ from raftdjango.sql.raw_text import RawText
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
 
-    from raftdjango.backends.sqlite3.capture.tables import TableSpec
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.create_trigger import CreateTrigger
-from raftdjango.sql.pinning import DRAWN_FUNCTIONS, unpinnable
+from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, unpinnable
 from raftdjango.sql.schema import objects
 from raftdjango.sql.tokenizer import NO_TOKEN, tokenize
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
@@ -174,7 +174,7 @@ def _why_nondeterministic(trigger: CreateTrigger, python_functions: set[str]) ->
         if token.symbol in {"CURRENT_TIMESTAMP", "CURRENT_DATE", "CURRENT_TIME"}:
             return f"{name} is another one there"
         if token.is_identifier and after.symbol == "(":
-            if name in DRAWN_FUNCTIONS:
+            if name in TIME_AND_RANDOM_FUNCTIONS:
                 return f"{name}() may give something else there"
             if name in python_functions:
                 return f"{name}() is not SQLite's own"

@@ -25,7 +25,7 @@ from raftdjango.backends.sqlite3.capture.project_triggers import (
     replaces_rows,
     replicable,
 )
-from raftdjango.backends.sqlite3.capture.tables import TableSpec, read_spec
+from raftdjango.backends.sqlite3.capture.table_specs import TableSpec, read_spec
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql import schema
 from raftdjango.sql.pinning import Pinning
@@ -171,11 +171,11 @@ class Capture:
 
         No trigger would stop that write if it came again from the driver's cache.
         """
-        if self.guard.let_pass:
-            self.guard.let_pass = False
+        if self.guard.compiled_uncaptured_write:
+            self.guard.compiled_uncaptured_write = False
             self._execute("PRAGMA query_only = OFF")
 
-    def minds_foreign_keys(self) -> bool:
+    def foreign_keys_enabled(self) -> bool:
         """Return whether `PRAGMA foreign_keys` is on."""
         guard = self.guard
         if guard.may_lack_foreign_keys:
@@ -347,7 +347,7 @@ class Capture:
                 self._project = self.guard.project = read_triggers(self.connection)
         return self._project
 
-    def let_fire(self, sql: str) -> None:
+    def prepare_triggers_for_capture(self, sql: str) -> None:
         """Set up the project's triggers for a write whose rows are captured."""
         project = self.project
         if project.shadow_table_pattern and (shadow := project.shadow_table_pattern.search(sql)):
@@ -377,7 +377,7 @@ class Capture:
         """Return a CREATE TRIGGER in the form that can be replicated, or raise `NotReplicable`."""
         return replicable(self._functions, sql, virtual_tables(self.connection))
 
-    def let_rest(self) -> None:
+    def prepare_triggers_for_statement(self) -> None:
         """Let only those of the project's triggers fire that fire on every node."""
         self.guard.replace_clause = None
         if self.project.tables:
@@ -408,7 +408,7 @@ class Capture:
         """Return a copy of the journal, with the specs that its rows refer to."""
         journal = self._read()
         has_statements = any(op in {REPLACING, STATEMENT} for _, op, _ in journal.entries)
-        if not ((journal.has_raw_text or has_statements) and self.minds_foreign_keys()):
+        if not ((journal.has_raw_text or has_statements) and self.foreign_keys_enabled()):
             return journal
         written = {self.specs[number].name.lower() for number, _, _ in journal.entries if number}
         return journal._replace(foreign_keys_hold=self._foreign_keys_hold(written))

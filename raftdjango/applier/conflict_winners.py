@@ -28,7 +28,7 @@ BYTES_MAX = 16 * 1024
 """The size of the largest entry that is remembered."""
 
 
-class Winners:
+class ConflictWinners:
     """The most recently applied entries. `note()` and `find()` may run in different threads."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 _TOKEN = re.compile(r"([0-9a-f]+)-([0-9]+)-([0-9a-f]*)-(.+)", re.DOTALL)
 
 
-class Uncertain(NamedTuple):
+class CommitToken(NamedTuple):
     """All that any machine of the cluster needs to look up a proposal's outcome."""
 
     alias: str
@@ -22,7 +22,7 @@ class Uncertain(NamedTuple):
         return f"{self.proposal_id.hex()}-{self.expires_at_ms}-{cluster}-{self.alias}"
 
     @classmethod
-    def parse(cls, token: str) -> Uncertain:
+    def parse(cls, token: str) -> CommitToken:
         """Parse a token that `str()` has produced, or raise `ValueError`."""
         match = _TOKEN.fullmatch(token) if isinstance(token, str) else None
         if match is None:

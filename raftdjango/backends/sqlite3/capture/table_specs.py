@@ -30,7 +30,7 @@ class TableSpec:
     """The SQL text of each column's default value."""
     has_actions: bool
     """Whether foreign keys or triggers may change a row while a statement is changing it."""
-    kept_unique: frozenset[int]
+    unique_columns: frozenset[int]
     """The columns whose values can make a row violate a unique constraint."""
     resolves_conflicts: bool
     """Whether a constraint may have its own ON CONFLICT clause, which the applier overrides."""
@@ -77,7 +77,7 @@ def read_spec(connection: sqlite3.Connection, name: str) -> TableSpec:
         has_actions=found.declares("ON UPDATE")
         or found.declares("ON DELETE")
         or any(CONDITION in trigger.sql for trigger in triggers),
-        kept_unique=frozenset([*table.key, *_unique_columns(connection, name, columns)]),
+        unique_columns=frozenset([*table.key, *_unique_columns(connection, name, columns)]),
         resolves_conflicts=table.has_conflict_clause,
         numeric=frozenset(at for at, affinity in affinities if affinity not in {"TEXT", "BLOB"}),
         real=frozenset(at for at, affinity in affinities if affinity == "REAL"),

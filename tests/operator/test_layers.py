@@ -1,0 +1,85 @@
+"""Imports point downwards and form no large circle, those for type checking included."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+# From the top down, as in docs/architecture.md.  A part may import the parts of later rows.
+LAYERS = [
+    "admin api apps celery management",
+    "ops",
+    "checks",
+    "locks middleware request_hooks routers testing",
+    "consistency models transaction",
+    "backends node",
+    "applier client write_lock",
+    "conf exceptions system_tables",
+    "entries file_permissions row_names wire",
+    "sql",
+]
+DEPTH = {part: depth for depth, row in enumerate(LAYERS) for part in row.split()}
+CIRCLE_MAX = 3
+
+
+def modules(package: str) -> dict[str, Path]:
+    paths = [p for p in (ROOT / package).rglob("*.py") if "migrations" not in p.parts]
+    names = [".".join(p.relative_to(ROOT).with_suffix("").parts) for p in paths]
+    return {name.removesuffix(".__init__"): path for name, path in zip(names, paths, strict=True)}
+
+
+def imports(package: str) -> dict[str, set[str]]:
+    """The modules of the package that each of its modules imports, anywhere in its text."""
+    known = modules(package)
+    found: dict[str, set[str]] = {name: set() for name in known}
+    for name, path in known.items():
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import):
+                found[name].update(alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                assert not node.level, f"{name} has a relative import"
+                for alias in node.names:
+                    inner = f"{node.module}.{alias.name}"
+                    found[name].add(inner if inner in known else str(node.module))
+    return {name: (used & known.keys()) - {name, package} for name, used in found.items()}
+
+
+def reachable(graph: dict[str, set[str]], start: str) -> set[str]:
+    seen: set[str] = set()
+    waiting = [start]
+    while waiting:
+        new = graph[waiting.pop()] - seen
+        seen |= new
+        waiting += new
+    return seen
+
+
+def part(module: str) -> str:
+    return module.split(".")[1]
+
+
+def test_every_part_has_a_layer():
+    assert {part(name) for name in modules("raftdjango") if "." in name} == DEPTH.keys()
+
+
+def test_imports_point_downwards():
+    wrong = [
+        f"{name} imports {used}"
+        for name, all_used in imports("raftdjango").items()
+        for used in all_used
+        if part(used) != part(name) and DEPTH[part(used)] <= DEPTH[part(name)]
+    ]
+    assert not wrong, "\n".join(sorted(wrong))
+
+
+@pytest.mark.parametrize("package", ["raftcore", "raftdjango"])
+def test_no_large_circle_of_imports(package):
+    graph = imports(package)
+    reach = {name: reachable(graph, name) for name in graph}
+    circles = {frozenset(other for other in reach[name] if name in reach[other]) for name in graph}
+    large = [" ".join(sorted(circle)) for circle in circles if len(circle) > CIRCLE_MAX]
+    assert not large, "\n\n".join(large)

@@ -32,9 +32,7 @@ class Settings:
     node_id: str = "n1"
     """This machine's name among `nodes`."""
     nodes: dict[str, str] = field(default_factory=dict)
-    """The URL of each node, by id. It bootstraps a new cluster; afterwards the log defines the
-    members.
-    """
+    """The URL of each node, by id. Only a new cluster takes its members from here."""
     listen: str = ""
     """The `host:port` to bind. The default is the host and port of this node's own URL."""
     secret: str = ""
@@ -59,9 +57,7 @@ class Settings:
     default_consistency: str = "local"
     """The consistency level of reads that choose none: see `raftdjango.consistency`."""
     verify_hours: float = 24.0
-    """The time between two comparisons of the nodes' databases. With 0 they compare only on
-    request.
-    """
+    """The time between two comparisons of the nodes' databases. 0 means only on request."""
     auto_resync: bool = False
     """Whether a node whose database differs copies another member's without being asked."""
 
@@ -123,8 +119,7 @@ def database_path(alias: str) -> Path:
 
 
 def database_folder_problem(alias: str, path: Path) -> str:
-    """Return a message if the database file's folder is missing or this process cannot use the
-    file.
+    """Return a message if the database's folder is missing or this process cannot use its file.
 
     Return an empty string if all is well.
     """

@@ -48,20 +48,15 @@ class TransactionConflict(ReplicationError):
         super().__init__(message)
         self.table = table
         self.key = key
-        """The primary key of the changed row as it is stored, with one value for each of its
-        columns.
-        """
+        """The changed row's primary key as it is stored, with one value for each column."""
         self.log_index = log_index
-        """A database that has applied the log up to this index shows the other transaction's
-        change.
-        """
+        """A database that has applied this index shows the other transaction's change."""
         self.stale_read = stale_read
         """Whether a replay has found that an answer had changed."""
 
     @property
     def model(self) -> str | None:
-        """The changed row's model as `app_label.Model`, or None if the row or its model
-        is unknown."""
+        """The changed row's model as `app_label.Model`, or None if that is unknown."""
         return model_label(self.table)
 
 
@@ -101,9 +96,7 @@ class CommitUncertain(ReplicationError):
         return type(self), self.args, {**vars(self), "_resolver": None}
 
     def resolve(self, timeout_s: float = 30.0) -> bool | None:
-        """Return True if the write was applied, False if it never will be, and None if still
-        unknown.
-        """
+        """Return True if the write was applied, False if it never will be, or None if unknown."""
         if self._resolver is not None:
             return self._resolver(timeout_s)
         if not self.token:
@@ -140,9 +133,7 @@ class NotReplicable(ReplicationError):
 
 
 class LockLost(ReplicationError):
-    """A named lock ran out, so another process may have it now. The open transaction is rolled
-    back.
-    """
+    """A named lock ran out, and another process may have it. The transaction is rolled back."""
 
 
 class LockNotAcquired(ReplicationError):

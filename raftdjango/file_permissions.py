@@ -26,8 +26,7 @@ def owner_of(path: Path) -> str:
 
 
 def first_inaccessible(path: Path, *, to_make: bool = False) -> Path | None:
-    """Return the first folder on the way to `path`, or `path` itself, that this process may not
-    use.
+    """Return the first part of `path`, from the root on, that this process may not use.
 
     Return None if there is none. A path that does not exist counts as usable, except that with
     `to_make` the last existing folder has to be writable.

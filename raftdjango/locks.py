@@ -121,9 +121,7 @@ class HeldLock:
         self._place_id, self.token = place.pk, place.token
 
     def is_first(self) -> bool:
-        """Return whether this process holds the lock, after deleting expired places ahead of its
-        own.
-        """
+        """Delete expired places in the queue, and return whether this process holds the lock."""
         queue = list(self._places().filter(token__lte=self.token).order_by("token"))
         if not queue or queue[-1].pk != self._place_id:
             self._raise_lost()
@@ -140,9 +138,7 @@ class HeldLock:
         self._places().filter(pk=self._place_id).delete()
 
     def _remove_if_expired(self, place: LockPlace) -> bool:
-        """Delete another process' place if its lease has expired, and return whether it was
-        deleted.
-        """
+        """Delete another process's place if its lease has expired. Return whether it was."""
         if _is_alive(place, self._now_ms()):
             return False
         asked_at = time.monotonic()
@@ -162,9 +158,7 @@ class HeldLock:
         return LockPlace.objects.using(self.using).filter(lock=self.name)
 
     def _now_ms_under_write_lock(self) -> int:
-        """Take the write lock and only then read the time, so that the wait does not shorten a
-        lease.
-        """
+        """Take the write lock before reading the time, so that waiting shortens no lease."""
         replication_of(connections[self.using]).transaction.take_lock()
         return self._now_ms()
 
@@ -173,8 +167,7 @@ class HeldLock:
 
 
 class lock(ContextDecorator):  # noqa: N801 - used as a function
-    """Hold a named lock while a `with` block or a decorated function runs. Other processes queue
-    for it.
+    """Holds a named lock during a `with` block or a decorated function. Others queue for it.
 
     `timeout` is the number of seconds to wait before raising `LockNotAcquired`: 0 does not wait,
     and None waits for ever. `lease` is the number of seconds after which others may take the lock

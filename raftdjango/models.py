@@ -213,9 +213,7 @@ class LockPlace(ReplicatedModel):
 
 
 class Cluster(models.Model):
-    """A model without a table, which gives the cluster page its permissions and its link in the
-    admin.
-    """
+    """A model without a table, which gives the admin's cluster page its permissions and link."""
 
     class Meta:
         managed = False

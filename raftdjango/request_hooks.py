@@ -1,5 +1,4 @@
-"""Patches Django's request handling for a replicated site. Importing this module applies the
-patches.
+"""Patches Django's request handling for a replicated site, when this module is imported.
 
 A failed save of a session is answered with 503, `ATOMIC_REQUESTS` defers the write lock for GET,
 HEAD and OPTIONS, and connections are closed after an ASGI request.

@@ -30,16 +30,13 @@ def replicated_alias_of(model: type[Model]) -> str | None:
 
 
 class ReplicatedRouter:
-    """Routes each `ReplicatedModel` to its replicated alias, and keeps other models out of that
-    alias.
+    """Routes each `ReplicatedModel` to its replicated alias, and keeps other models out of it.
 
     If `default` itself is replicated, the router has no opinion about other models.
     """
 
     dumped_alias = ""
-    """The alias of a backup file while `dumpdata` reads it. A backup contains replicated models
-    too.
-    """
+    """The alias of a backup file while `dumpdata` reads replicated models from it."""
 
     def db_for_read(self, model: type[Model], **hints: Any) -> str | None:
         # While a backup is dumped, related rows have to come from the backup as well.

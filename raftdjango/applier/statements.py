@@ -26,8 +26,7 @@ _DENIED = frozenset(
     }
 )
 _MAINTENANCE = frozenset({sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE})
-"""These are allowed even on system tables: they change no rows, and without a name cover all
-tables.
+"""These change no rows, and may cover all tables, so system tables allow them too.
 
 They are replicated so that all nodes have the same indexes and statistics.
 """

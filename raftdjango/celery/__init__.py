@@ -15,9 +15,7 @@ __all__ = ["Scheduler", "send"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import the public names lazily: they need models, and Django imports this package before
-    those.
-    """
+    """Import the public names lazily: Django imports this package before models are ready."""
     if name == "Scheduler":
         from raftdjango.celery.scheduler import Scheduler
 

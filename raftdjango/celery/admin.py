@@ -30,9 +30,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 @admin.register(LockPlace)
 class LockPlaceAdmin(ReadOnlyAdmin):
-    """Lists the processes that hold a lock, such as the active scheduler, and those that wait for
-    one.
-    """
+    """Lists the processes that hold or wait for a lock, such as the schedulers."""
 
     list_display = ("lock", "holder", "token", "holds_lock")
     ordering = ("lock", "token")

@@ -35,9 +35,7 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
 
     @cached_property
     def next_due(self) -> datetime | None:
-        """The first due time after the last one that was sent, or None if the task is never due
-        again.
-        """
+        """The first due time after the last one that was sent, or None if there is none."""
         if self.model.one_off and self.model.last_run_at is not None:
             return None
         return self._due_after(self._counts_from)
@@ -100,17 +98,13 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
 
     @classmethod
     def from_entry(cls, name: str, app: Any = None, **entry: Any) -> DueEntry:
-        """Return the entry for an item of `beat_schedule`, and write its row only if that has
-        changed.
-        """
+        """Return the entry for an item of `beat_schedule`, and write its row if it has changed."""
         same = PeriodicTask.objects.filter(name=name, **cls._unpack_fields(**entry)).first()
         return cls(same, app=app) if same else super().from_entry(name, app=app, **entry)
 
     @classmethod
     def to_model_schedule(cls, schedule: Any) -> tuple[Any, str]:
-        """Return the row of a schedule and its field in `PeriodicTask`. Write the row only if it is
-        new.
-        """
+        """Return a schedule's row, which is written if new, and its field in `PeriodicTask`."""
         schedule = schedules.maybe_schedule(schedule)
         for kind, model, field in cls.model_schedules:
             if isinstance(schedule, kind):

@@ -1,5 +1,4 @@
-"""The outbox: a transaction stores a task as a row, and the active scheduler sends it after the
-commit.
+"""The outbox: a transaction stores a task as a row, which the scheduler sends after the commit.
 
 A task is sent at least once. It is sent twice only if a scheduler dies, or loses its lock, between
 sending the task and deleting the row. Both messages then have the same task id.

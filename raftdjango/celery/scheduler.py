@@ -74,17 +74,13 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     # -- what celery beat calls ----------------------------------------------------------------
 
     def setup_schedule(self) -> None:
-        """Do nothing: a scheduler writes the entries of `beat_schedule` only when it becomes
-        active.
-        """
+        """Do nothing: a scheduler writes `beat_schedule` only when it becomes active."""
 
     def sync(self) -> None:
         """Do nothing: due times are stored in the same transaction as their tasks."""
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
-        """Send the due tasks if this scheduler is active, and return the seconds until the next
-        tick.
-        """
+        """Send the due tasks if this scheduler is active. Return the seconds to the next tick."""
         try:
             self._is_ticking = True
             return self._tick()
@@ -144,9 +140,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         return bool(before != self._last_timestamp)
 
     def enabled_models_qs(self) -> Any:
-        """Return all enabled tasks. The base class leaves out crontabs of other hours and reloads
-        later.
-        """
+        """Return all enabled tasks. The base class would leave out crontabs of other hours."""
         return self.Model.objects.enabled()
 
     def now(self) -> datetime:
@@ -258,9 +252,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     # -- the outbox ----------------------------------------------------------------------------
 
     def _deliver(self) -> int:
-        """Send tasks of the outbox, but not beyond the end of the lease, and return how many were
-        sent.
-        """
+        """Send tasks of the outbox while the lease lasts, and return how many were sent."""
         assert self._lock is not None
         if not Message.objects.filter(error="").exists():
             return 0

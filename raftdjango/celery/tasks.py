@@ -25,9 +25,7 @@ class DatabasesDiffer(Exception):
 
 @shared_task
 def back_up(folder: str, keep: int = 14) -> list[str]:
-    """Back up each replicated database, check that the file can be restored, and delete old
-    backups.
-    """
+    """Back up each replicated database, check that the file is restorable, and delete old ones."""
     written = []
     for alias in replicated_aliases():
         name = group_of(alias)

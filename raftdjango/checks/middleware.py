@@ -40,9 +40,7 @@ CSRF = "django.middleware.csrf.CsrfViewMiddleware"
 def check_middleware(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Warn unless `RetryMiddleware` is last (W061) and `ReadYourWritesMiddleware` early enough
-    (W062).
-    """
+    """Warn if `RetryMiddleware` is not last (W061), or `ReadYourWritesMiddleware` late (W062)."""
     names = list(django_settings.MIDDLEWARE or ())
     return [*_retry_is_last(names), *_read_your_writes_is_first(names)]
 

@@ -15,9 +15,7 @@ UPDATE_INTERVAL_S = 0.2
 
 
 class ProgressLine:
-    """A line that shows the current step and its percentage. It is silent unless `out` is a
-    terminal.
-    """
+    """A line that shows the current step and its percentage, if `out` is a terminal."""
 
     def __init__(self, out: OutputWrapper) -> None:
         self._out = out

@@ -15,8 +15,7 @@ V = TypeVar("V", bound="Callable[..., Any]")
 
 
 def retry_on_conflict(view: V) -> V:
-    """Let `RetryMiddleware` run a view again, whatever the HTTP method. Running twice must be
-    harmless.
+    """Let `RetryMiddleware` run a view again, for any method. A second run must be harmless.
 
     It decorates a view function, a class-based view, an APIView or ViewSet, or one of their
     methods.
@@ -46,8 +45,7 @@ def _marked(view: V, *, choice: bool) -> V:
 
 
 def retry_choice(view: Callable[..., Any], method: str | None) -> bool | None:
-    """Return True for `@retry_on_conflict`, False for `@never_retry`, or None if the view has
-    neither.
+    """Return True for `@retry_on_conflict`, False for `@never_retry`, or None for neither.
 
     For a function from `as_view()`, the function's own decorator counts first, then that of the
     method which handles the request, then that of the class.

@@ -122,9 +122,7 @@ class ReadYourWritesMiddleware:
             return {}
 
     def _catch_up(self, requested: Positions) -> Positions:
-        """Wait until the local databases have applied the indexes of this cluster, and return
-        those.
-        """
+        """Wait until the local databases have applied this cluster's indexes, and return those."""
         seen: Positions = {}
         groups = {group for _, group in requested}
         for alias in [each for each in replicated_aliases() if group_of(each) in groups]:
@@ -182,9 +180,7 @@ class ReadYourWritesMiddleware:
 
 
 def _local_position(alias: str) -> tuple[tuple[str, str], int]:
-    """Return a local database's source (cluster id in hexadecimal, and group) and its applied
-    index.
-    """
+    """Return a local database's source (hexadecimal cluster id, group) and its applied index."""
     connection = connections[alias]
     connection.ensure_connection()
     try:

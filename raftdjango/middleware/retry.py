@@ -91,9 +91,7 @@ class RetryMiddleware:
     def process_view(
         self, request: HttpRequest, view: Callable[..., Any], args: Any, kwargs: Any
     ) -> None:
-        """Decide whether this view may run again, and if so keep the request's body for the next
-        attempt.
-        """
+        """Decide whether this view may run again, and if so keep the request's body."""
         state: RetryState | None = getattr(request, STATE_ATTRIBUTE, None)
         if state is not None:
             chosen = retry_choice(view, request.method)
@@ -121,9 +119,7 @@ class RetryMiddleware:
         return HttpResponse(status=503)  # The next attempt replaces this response.
 
     def _prepare_attempt(self, state: RetryState) -> None:
-        """Start an attempt. After a conflict, first wait for the winning write and restore the
-        request.
-        """
+        """Start an attempt. After a conflict, await the winning write and restore the request."""
         aliases = replicated_aliases()
         only = connections[aliases[0]] if len(aliases) == 1 else None
         if state.conflict is not None:
@@ -152,9 +148,7 @@ class RetryState:
 
 
 def _buffer_body(request: HttpRequest) -> None:
-    """Read the body into memory for later attempts, unless it is multipart, too large or partly
-    read.
-    """
+    """Buffer the body for later attempts, unless it is multipart, too large or partly read."""
     try:
         length = int(request.META.get("CONTENT_LENGTH") or 0)
     except ValueError:

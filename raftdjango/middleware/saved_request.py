@@ -25,9 +25,7 @@ if TYPE_CHECKING:
 BODY_ATTRIBUTES = frozenset(
     {"_body", "_read_started", "_stream", "_post", "_files", "_upload_handlers"}
 )
-"""The attributes in which a request keeps a body that was read. The next attempt reads it from
-them.
-"""
+"""The attributes in which a request keeps a body that was read, for the next attempt."""
 FORM_ATTRIBUTES = frozenset({"_post", "_files"})
 ALWAYS_SAVED = frozenset({"session", "_messages"})
 """The attributes of a request whose objects are saved, whatever their class."""
@@ -69,9 +67,7 @@ class SavedRequest:
         return bool(self._forms)
 
     def remember_forms(self) -> None:
-        """Save the form as soon as Django has parsed it. A request whose body is not buffered needs
-        that.
-        """
+        """Save the form as soon as Django has parsed it, in case the body is not buffered."""
         request: Any = self._request
         if self._forms:
             return
@@ -126,9 +122,7 @@ def _has_type(value: Any, *kinds: type) -> bool:
 
 
 def _copy_containers(value: Any, copies: dict[int, Any] | None = None) -> Any:
-    """Copy nested containers, but not the other objects in them. `copies` handles circular
-    references.
-    """
+    """Copy nested containers, but no other objects. `copies` handles circular references."""
     copies = {} if copies is None else copies
     if id(value) in copies:
         return copies[id(value)]

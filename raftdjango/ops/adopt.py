@@ -162,9 +162,7 @@ def _obstacles(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[s
 
 
 def _table_obstacles(copy: sqlite3.Connection, name: str) -> Iterator[str]:
-    """Yield the reason why the rows of a table cannot be identified by a primary key, if there is
-    one.
-    """
+    """Yield the reason, if any, why a primary key cannot identify the rows of a table."""
     try:
         spec = read_spec(copy, name)
     except NotReplicable as refusal:

@@ -43,9 +43,7 @@ class _FileWithProgress(File):  # type: ignore[type-arg]
 
 
 def find_storage(alias: str) -> Storage:
-    """Return the storage of this alias. Refuse an unknown alias, and a storage that visitors can
-    see.
-    """
+    """Return the storage of this alias. Refuse an unknown one, or one that visitors can see."""
     usable = ", ".join(sorted(set(settings.STORAGES) - set(PUBLIC_STORAGES))) or gettext("none yet")
     if alias in PUBLIC_STORAGES:
         raise CommandRefused(

@@ -20,9 +20,7 @@ class TableChange(NamedTuple):
 
     name: str
     before: int | None
-    """The number of rows now, or None if the table does not exist. `after` is the same for the
-    file.
-    """
+    """The number of rows now, or None without the table. `after` is the same for the file."""
     after: int | None
     added: int | None = None
     """None, like `removed` and `changed`, if rows cannot be matched: columns differ or there is no

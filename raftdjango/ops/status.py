@@ -1,5 +1,4 @@
-"""`raftctl status`: fetches the status from this machine's raftnode, and judges each member's
-health.
+"""`raftctl status`: fetches the local raftnode's status, and judges each member's health.
 
 The admin page shows the same facts. The other members are only asked whether they are ready.
 """
@@ -145,8 +144,7 @@ def member_statuses(status: Mapping[str, Any]) -> list[MemberSummary]:
 
 
 def not_ready_reasons(members: Sequence[MemberSummary], *, timeout_s: float) -> dict[str, str]:
-    """Ask the other members whether they are ready, and return the reasons of those that are not,
-    by id.
+    """Ask the other members whether they are ready. Return the reasons of those that are not.
 
     The leader knows what a member has in its log, but not whether the member can apply it. A member
     that does not answer is listed only if its health is unknown; otherwise its health shows that.

@@ -49,8 +49,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         return str(self._test_folder() / f"{self.connection.alias}{suffix}.sqlite3")
 
     def _test_folder(self) -> Path:
-        """Return a folder in memory if possible. Each run has its own, unless `--keepdb`
-        is given."""
+        """Return a folder in memory if possible. Without `--keepdb`, each run has its own."""
         root = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else Path(tempfile.gettempdir())
         if not self._keepdb:
             return root / f"{_PREFIX}-{_RUN}"

@@ -1,5 +1,4 @@
-"""Runs the raftnode's own lock code for a test database, in the test's threads and without
-a loop."""
+"""Runs the raftnode's own lock code for a test database, in the test's threads."""
 
 from __future__ import annotations
 
@@ -31,9 +30,7 @@ class _Proposal:
 
 
 class InProcessLeader:
-    """Orders the proposals of all threads, and grants their locks. It is the `LocksHost` of its
-    locks.
-    """
+    """Orders the proposals of all threads, and grants their locks as their `LocksHost`."""
 
     node_id = "test"
     has_caught_up = True
@@ -43,9 +40,7 @@ class InProcessLeader:
         self._changed = threading.Condition()
         self._held: dict[bytes, _Proposal] = {}
         self._log: deque[_Proposal] = deque()
-        """The proposals that are appended and not yet applied. Each thread applies its own, in
-        order.
-        """
+        """The appended proposals that are not applied yet. Each thread applies its own."""
         self.leader: str | None = self.node_id
         self.applied_index = self.last_index = 1
         self.locks = Locks(self, election_timeout_s=60)
@@ -95,8 +90,7 @@ class InProcessLeader:
         return answered[0]
 
     def keep(self, token: bytes) -> LockState:
-        """Return whether the transaction still has the write lock, and whether others wait
-        for it."""
+        """Return whether the transaction still has the write lock, and whether others wait."""
         with self._changed:
             return self.locks.keep(token)
 

@@ -1,6 +1,4 @@
-"""Fixtures for pytest. A project adds `pytest_plugins = ["raftdjango.testing.plugin"]` to
-conftest.py.
-"""
+"""Fixtures for pytest, which `pytest_plugins = ["raftdjango.testing.plugin"]` enables."""
 
 from __future__ import annotations
 

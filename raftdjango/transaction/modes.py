@@ -16,8 +16,7 @@ if TYPE_CHECKING:
 def transaction_mode(
     mode: str, using: str | None = None, *, timeout: float | None = None
 ) -> _GeneratorContextManager[None]:
-    """Give this mode to the transactions that begin inside, and lift their limit of 30 s with the
-    lock.
+    """Give this mode to the transactions that begin inside, and lift their limit of 30 s.
 
     Use it as a context manager, or as a decorator of an ordinary function. `mode` is a value of
     `OPTIONS["transaction_mode"]`. Without `using` it applies to all replicated databases. `timeout`

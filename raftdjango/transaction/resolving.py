@@ -1,6 +1,4 @@
-"""`resolve()`: finds out, in any process, whether a write that raised `CommitUncertain` was
-applied.
-"""
+"""`resolve()`: finds out whether a write that raised `CommitUncertain` was applied."""
 
 from __future__ import annotations
 

@@ -112,9 +112,7 @@ class Retry:
         )
 
     def __exit__(self, *exc: object) -> None:
-        """Do nothing. Python needs this method before it calls `__enter__`, which explains the
-        mistake.
-        """
+        """Do nothing. Without this method, `with` would not call `__enter__` and its message."""
 
     def _run(self, function: Callable[..., R], args: Any, kwargs: Any) -> R:
         connection = connections[self.using]
@@ -151,8 +149,7 @@ def immediate(alias: str | None, *, when: bool) -> AbstractContextManager[None]:
 
 
 def _note_commit(connection: BaseDatabaseWrapper, committed: list[bool]) -> None:
-    """Append to `committed` at the commit, so that a hook's conflict does not repeat
-    the function."""
+    """Append to `committed` at the commit, so that a hook's conflict causes no retry."""
     if not getattr(connection.atomic_blocks[0], "_from_testcase", False):
         # This is the first hook. Inside a `TestCase` the end of the block runs no hooks.
         transaction.on_commit(lambda: committed.append(True), using=connection.alias)
@@ -197,8 +194,7 @@ def _refuse_nested(function: Callable[..., Any], connection: BaseDatabaseWrapper
 def prepare_next(
     connection: BaseDatabaseWrapper | None, conflict: TransactionConflict, attempt: int
 ) -> None:
-    """Pause before a retry, then wait until this machine shows the write that caused
-    the conflict."""
+    """Pause before a retry, then wait until this machine shows the conflicting write."""
     pause_s_max = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** (attempt - 1))
     time.sleep(random.uniform(0, pause_s_max))  # noqa: S311 - spreads load, guards nothing
     if connection is None:

@@ -90,8 +90,7 @@ class BlindWriter:
         return True
 
     def _target_table(self, statement: UserStatement) -> BlindTable | None:
-        """Return the table that the statement writes, if the appliers would write it as
-        SQLite does."""
+        """Return the statement's table, if the appliers would write it just as SQLite does."""
         target = _TARGET.match(statement.sql)
         if (
             target is None

@@ -78,8 +78,7 @@ def key_taken(table: str) -> TransactionConflict:
 
 
 def too_long(limit_s: float) -> TransactionConflict:
-    """Describe a transaction that cannot finish one more statement within its time with
-    the lock."""
+    """Describe a transaction that cannot finish one more statement while it has the lock."""
     return TransactionConflict(
         f"This transaction needs the write lock for more than {limit_s:g} s while others wait. Nothing was "
         'written. Split it, or run it inside raftdjango.transaction.transaction_mode("IMMEDIATE").'

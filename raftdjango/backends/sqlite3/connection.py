@@ -337,8 +337,7 @@ class LockedCursor(sqlite3.Cursor):
             return super().fetchmany(*args, **kwargs)
 
     def fetchall(self) -> list[Any]:
-        """Fetch all rows. After an error, close the cursor, which would otherwise pin
-        the snapshot."""
+        """Fetch all rows. After an error, close the cursor, or it would pin the snapshot."""
         with self.connection.lock:
             try:
                 return super().fetchall()

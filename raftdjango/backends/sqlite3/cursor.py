@@ -25,8 +25,7 @@ if TYPE_CHECKING:
 
 
 class UnexecutedResult(NamedTuple):
-    """What a cursor reports of a write that this connection has not executed, apart from
-    its rows."""
+    """What a cursor reports of a write that this connection has not executed."""
 
     changed_rows: int
     key: int | None = None
@@ -36,9 +35,7 @@ class UnexecutedResult(NamedTuple):
 
 
 class UserStatement:
-    """One call of `execute()` or `executemany()` by the project's code, or its repetition in a
-    replay.
-    """
+    """One call of `execute()` or `executemany()`, by the project's code or by a replay."""
 
     __slots__ = ("as_statement", "cursor", "has_waited", "kind", "many", "params", "sql")
 
@@ -57,9 +54,7 @@ class UserStatement:
         self.many = many
         self.kind = classify(sql)
         self.has_waited = False
-        """Whether it has waited for locked rows. It waits only once, or queue workers could starve
-        it.
-        """
+        """Whether it has waited for locked rows. It waits only once, so it cannot starve."""
         self.as_statement = as_statement
         """Whether it is replicated as its SQL, and not as the rows that it changes."""
 
@@ -145,8 +140,7 @@ class ReplicatedCursor(SQLiteCursorWrapper):
         return tuple((name, *[None] * 6) for name in names) or None
 
     def execute(self, query: str, params: Any = None) -> Self:
-        """Execute a statement. In autocommit, the cluster has committed a write when
-        this returns."""
+        """Execute a statement. In autocommit, a write is committed when this returns."""
         self.execute_statement(UserStatement(self, query, frozen(params)))
         return self
 

@@ -1,5 +1,4 @@
-"""Has a forked child open its own connections, as under gunicorn's `preload_app` or Celery's
-prefork.
+"""Has a forked child, as of gunicorn or Celery, open its own connections.
 
 The child inherits the parent's socket to the raftnode, and SQLite's record of the parent's file
 locks. So it closes every inherited connection: SQLite then starts a new record, and the parent

@@ -79,8 +79,7 @@ class Freshness:
         self._note_snapshot(now)
 
     def inside_transaction(self, renew: Callable[[Callable[[], object]], None]) -> None:
-        """Have `renew` move the transaction on if its snapshot is too old for the level
-        in force."""
+        """Call `renew` if the transaction's snapshot is too old for the level in force."""
         scope = in_force(self._django.alias)
         if scope is None:
             return
@@ -160,8 +159,7 @@ class Freshness:
             ) from error
 
     def refresh(self, timeout_s: float) -> int:
-        """Wait until this connection's file shows all that is committed now, and return
-        that index."""
+        """Wait until the local file shows all that is committed now, and return that index."""
         index = self._ask_node(timeout_s)
         if not self.is_file_here():
             self._django.wrapper.close_at = 0.0  # Django closes it when the request ends.

@@ -72,8 +72,7 @@ class StatementAnswer:
         """Whether the project's code has read `rowcount`, and whether it has read `lastrowid`."""
 
     def holds(self, now: StatementAnswer) -> bool:
-        """Return whether `now` is the same answer, as far as the project's code has looked
-        at it."""
+        """Return whether `now` is the same answer in all that the project's code has read."""
         if self.result is None or now.result is None:
             same = self.result is now.result
         else:

@@ -58,8 +58,7 @@ class ChunkPool:
         return self._idle.pop() if self._idle else None
 
     def give_back(self, connection: ReadOnlyConnection) -> None:
-        """Keep the connection of a finished iteration, or close it if the pool is full
-        or closed."""
+        """Keep the connection of a finished iteration, unless the pool is full or closed."""
         if len(self._idle) < IDLE_MAX and not self._closed:
             self._idle.append(connection)
         else:

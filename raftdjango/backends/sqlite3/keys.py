@@ -124,8 +124,7 @@ class Keys:
             self.reserve(client, token)
 
     def reserve(self, client: NodeClient, token: bytes) -> bool:
-        """Lease the used keys while the transaction has the write lock. Return whether it
-        got all."""
+        """Lease the used keys, under the write lock. Return whether all were granted."""
         used, self._used = self._used, {}
         has_all = True
         for table, last in used.items():

@@ -1,5 +1,4 @@
-"""SQLite's own transaction on this machine's file. A worker writes in it and always rolls
-it back."""
+"""SQLite's own transaction on the local file. A worker writes in it and always rolls it back."""
 
 from __future__ import annotations
 
@@ -79,8 +78,7 @@ class LocalTransaction:
         self.state, self.guard.transaction_open = LocalState.READING, True
 
     def open_to_write(self, wait_s: float) -> bool:
-        """Begin with SQLite's write lock. Return False if another process keeps that
-        for `wait_s`."""
+        """Begin with SQLite's write lock. Return False if that is not free within `wait_s`."""
         connection, capture = self.connection, self.capture
         usual_ms = self.busy_timeout_ms()
         connection.rows(f"PRAGMA busy_timeout = {int(1000 * wait_s)}")
@@ -129,16 +127,14 @@ class LocalTransaction:
         return Snapshot(*found[0])
 
     def interrupt(self) -> None:
-        """Break off a running statement that keeps the applier waiting. Another thread
-        calls this."""
+        """From another thread, break off a running statement that keeps the applier waiting."""
         with self._interrupting:
             if self._is_running and self.state is LocalState.WRITING:
                 self._was_interrupted = True
                 self.connection.interrupt()
 
     def run(self, execute: Callable[[], Any]) -> None:
-        """Execute one of the project's statements, with capture triggers on every table
-        it writes."""
+        """Execute a statement, with capture triggers on every table that it writes."""
         with self.connection.lock, self.guard.statement():
             while missing := self._try(execute):
                 self.capture.install(missing)

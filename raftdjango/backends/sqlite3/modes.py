@@ -21,8 +21,7 @@ class Mode(NamedTuple):
     name: str | None = None
     """IMMEDIATE, DEFERRED, or None where the project has set no mode."""
     idle_s: float | None = None
-    """How long the holder may execute nothing while others wait; None leaves that to
-    the settings."""
+    """How long the holder may be idle while others wait. None leaves that to the settings."""
     limit_s: float = LIMIT_S
     """How long a busy holder may keep others waiting."""
 

@@ -31,9 +31,7 @@ class BulkCreate:
     def __init__(self, objs: Sequence[Any] = ()) -> None:
         self._objs = objs
         self._made: list[tuple[Any, Any, Sequence[int]]] = []
-        """For each remaining batch, the last first: its first object, its SQL, and its
-        `key_places`.
-        """
+        """The first object, SQL and `key_places` of each remaining batch, in reverse order."""
 
     def sql_of(self, compiler: SQLInsertCompiler, make: Callable[[], Any]) -> Any:
         """Return the SQL of the compiler's batch. `make` compiles the compiler's

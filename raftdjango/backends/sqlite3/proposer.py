@@ -40,8 +40,7 @@ class Proposer:
 
     @property
     def client(self) -> NodeClient:
-        """The client of the raftnode. It is made late, since a process that only reads
-        needs none."""
+        """The raftnode's client. It is made late, since a process that only reads needs none."""
         if self._client is None:
             self._client = self._new_client()
         return self._client

@@ -47,9 +47,7 @@ class SQLCompiler(compiler.SQLCompiler):
     """
 
     def as_sql(self, *args: Any, **kwargs: Any) -> Any:
-        """Compile the query. Outside of transactions, ignore `select_for_update()` as stock Django
-        does.
-        """
+        """Compile the query. In autocommit, ignore `select_for_update()` as stock Django does."""
         if not (self.query.select_for_update and self.connection.get_autocommit()):
             return super().as_sql(*args, **kwargs)
         self.query.select_for_update = False

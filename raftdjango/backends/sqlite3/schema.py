@@ -21,9 +21,7 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
     """Django's schema editor for SQLite, on a replicated connection."""
 
     def _remake_table(self, *args: Any, **kwargs: Any) -> None:
-        """Rebuild a table. Every node has its rows already, so only the SQL that copies them is
-        sent.
-        """
+        """Rebuild a table. Every node has its rows, so only the SQL that copies them is sent."""
         with self._copying():
             super()._remake_table(*args, **kwargs)  # type: ignore[misc]
 

@@ -429,8 +429,7 @@ class Transaction:
         return True
 
     def _count_large_delete(self, statement: UserStatement) -> bool:
-        """StatementAnswer a large `QuerySet.delete()` by counting its rows. Return False for
-        any other."""
+        """Answer a large `QuerySet.delete()` by counting its rows, or else return False."""
         progress = self.progress
         if not (self.begins_implicit_block() and statement.sql.startswith("DELETE")):
             return False
@@ -657,8 +656,7 @@ class Transaction:
 
     @_without_watchdog
     def follow_schema(self) -> None:
-        """Have `local.spec()` describe the tables as the transaction's next query will
-        find them."""
+        """Have `local.spec()` describe the tables as the next query will find them."""
         self._ensure_begun()
         self._prepare(needs_lock=self.for_update is Wanted.WAIT)
         while self.local.state is LocalState.READING and not self.local.capture.is_current:

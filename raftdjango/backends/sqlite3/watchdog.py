@@ -1,5 +1,4 @@
-"""A thread that watches the holder of the write lock, and has it yield when others have waited
-long.
+"""A thread that has an idle or slow holder of the write lock yield when others wait.
 
 The thread keeps asking the raftnode whether others wait. That also shows that this process is
 alive, so a stopped process loses the lock. Each database has its own thread, since an answer may

@@ -157,8 +157,7 @@ class WriteLock:
     def take_rows(
         self, rows: Iterable[LockedRow], wanted: Wanted, *, at_once: bool
     ) -> tuple[int, list[LockedRow]]:
-        """Lock rows. Return the log index of their last possible write, and the rows that others
-        have.
+        """Lock rows. Return the index of their last possible write, and those that others have.
 
         Unless `at_once` is set, wait until this machine has applied that index. After a deadlock,
         or without a leader, the transaction goes on as if it had the rows, since its replay would

@@ -76,9 +76,7 @@ class Command(BaseCommand):
     _base_arguments: list[tuple[tuple[str, ...], dict[str, Any]]]
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
-        """Create the parser, and collect Django's own options so that they may also follow the
-        verb.
-        """
+        """Create the parser, and collect Django's options so that they may follow the verb."""
         skip_checks = {"action": "store_true", "help": "Skip system checks."}
         self._base_arguments = [(("--skip-checks",), skip_checks)]
         return super().create_parser(prog_name, subcommand, **kwargs)
@@ -450,9 +448,7 @@ def _seconds(text: str) -> float:
 
 
 def _chosen_alias(database: str | None) -> str:
-    """Return the alias that `--database` names, or the default one. Refuse one that is not
-    replicated.
-    """
+    """Return the alias of `--database`, or the default one. Refuse it if it is not replicated."""
     aliases = replicated_aliases()
     if not aliases:
         raise CommandError(

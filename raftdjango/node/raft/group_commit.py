@@ -33,9 +33,7 @@ WAIT_PER_WRITER_S, WAIT_S_MAX = 0.003, 0.02
 TIMER_S = 0.001
 """By how much a timer may fire early because of rounding."""
 WRITERS_MIN = 5
-"""The leader does not wait for fewer writers. The nodes keep up with them, and the wait may be
-long.
-"""
+"""The leader does not wait for fewer writers, since the nodes keep up with them anyway."""
 EXPECTED_MAX = 32
 """The most proposals that the leader waits for. Larger batches save too little."""
 BYTES_MAX = 32 * 1024

@@ -3,6 +3,7 @@
 Start reading at `process.py`, which runs one `Group` (`group.py`) for each replicated database.
 
     startup.py       opens a group from disk, after the checks of `startup_checks.py`
+    resources.py     temporary files and the limit of open files
     worker_socket/   requests from this machine's workers
     proposals/       a write on its way to the leader's log
     raft/            the loop around the Raft core, the log writer, the applier's thread, reads

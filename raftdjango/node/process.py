@@ -67,12 +67,16 @@ class RaftNode:
         self._stop = asyncio.Event()
         self._hurry = asyncio.Event()
 
-    async def start(self) -> None:
-        """Open all groups and begin to serve, or raise `StartRefused` and leave nothing open."""
+    async def start(self, *, on_locked: Callable[[], None] = lambda: None) -> None:
+        """Open all groups and begin to serve, or raise `StartRefused` and leave nothing open.
+
+        Call `on_locked` once `DATA_DIR` is this node's, before any database is opened for writing.
+        """
         opened: list[OpenedGroup] = []
         try:
             check_before_writing(self.settings, self.databases)
             self._lock.acquire()
+            on_locked()
             for name, database in self.databases.items():
                 opened.append(await self._open(name, database))
                 self._add(opened[-1])

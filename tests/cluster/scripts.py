@@ -285,3 +285,7 @@ def hooks() -> list[str]:
     except ValueError:
         pass
     return ran
+
+
+def set_notes(text: str) -> int:
+    return Note.objects.update(text=text)

@@ -134,6 +134,7 @@ def _run(
     """Run a node on a new event loop, and return why it failed, or an empty string."""
     # Imported late, because only a running node needs the server.
     from raftdjango.node.process import RaftNode
+    from raftdjango.node.resources import keep_temporary_files_in, raise_open_files_limit
     from raftdjango.wire.peer_pb2 import Join
 
     joining = Join(url=settings.url, observer=observer) if join else None
@@ -143,11 +144,12 @@ def _run(
         node = RaftNode(settings, databases, join=joining)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, node.request_stop)
-        await node.start()
+        await node.start(on_locked=lambda: keep_temporary_files_in(settings.data_dir))
         _tune_interpreter()
         await node.run(on_ready=lambda: write_line(f"raftnode {settings.node_id} ready"))
         return node.failure
 
+    raise_open_files_limit()
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         return runner.run(serve())
 

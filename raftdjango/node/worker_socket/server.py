@@ -18,6 +18,7 @@ from raftdjango.node.limits import (
     WORKER_FRAME_OVERHEAD,
     WORKER_INPUT_BYTES_MAX,
 )
+from raftdjango.node.resources import is_reserved
 from raftdjango.node.sockets import sending_at_once
 from raftdjango.node.worker_socket.frames import parse_frame, parse_large_frame
 from raftdjango.wire import worker_pb2
@@ -35,6 +36,10 @@ SMALL_FRAME_BYTES = 256 * 1024
 """Frames up to this size need no reservation of memory, because the socket buffers limit them."""
 LARGE_FRAME_BYTES = 32 * 1024
 """Larger frames are parsed in a thread, because they may have thousands of rows to validate."""
+OUT_OF_FILES = (
+    "the raftnode has reached its limit of open files; raise the hard limit (LimitNOFILE under "
+    "systemd), or run fewer workers"
+)
 
 
 class Session(Protocol):
@@ -138,6 +143,10 @@ class Connection(asyncio.Protocol):
         if self._socket.is_stopped:
             # The connection was accepted just before the stop. If it stayed open, the worker would
             # keep sending requests to a stopped group.
+            self.close()
+            return
+        if is_reserved(transport.get_extra_info("socket").fileno()):
+            self.refuse(0, worker_pb2.Refusal.BUSY, OUT_OF_FILES)
             self.close()
             return
         self._session = self._socket.open_session(self)

@@ -52,7 +52,7 @@ class SmallBatch(NamedTuple):
 def small_batch(
     entries: Sequence[LogEntry], schema: SchemaCache, table_sql: TableSqlCache
 ) -> SmallBatch | None:
-    """Return the batch if it needs one COMMIT and its work is bounded by a few rows, else None."""
+    """Return the batch if the event loop may apply it (one COMMIT, few rows), or else None."""
     existing_rows: list[tuple[TableSql, Row]] = []
     row_count = 0.0
     try:

@@ -81,7 +81,7 @@ class AppliedState:
     time_ms: int = 0
     """The cluster time of the last applied entry."""
     schema_version: int = 0
-    """The log index of the last applied entry that contained a statement."""
+    """The log index of the last applied entry with SQL that every node executes, such as DDL."""
     cluster_id: bytes | None = None
     group_name: str | None = None
     level: int = 1

@@ -186,7 +186,7 @@ class DatabaseCreation(creation.DatabaseCreation):
 
 
 def _cluster() -> ModuleType:
-    """Import the applier only in tests: Django makes a `DatabaseCreation` for every connection."""
+    """Return `testing.cluster`, imported late so that production does not load the applier."""
     from raftdjango.testing import cluster
 
     return cluster

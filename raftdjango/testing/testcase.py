@@ -276,10 +276,12 @@ class TransactionUnderTest(transaction.Transaction):
             self._savepoint(Kind.SAVEPOINT, name)
             raise
 
-    def _collect(self, journal: Journal, condition: ChangeWhere | None = None) -> WriteSet | None:
+    def _collect(
+        self, journal: Journal, large_delete: ChangeWhere | None = None
+    ) -> WriteSet | None:
         """With `TEST["VERIFY"]`, add a digest of the written tables, which the applier compares."""
-        write_set = super()._collect(journal, condition)
-        if write_set is None or condition is not None or not self._verifies:
+        write_set = super()._collect(journal, large_delete)
+        if write_set is None or large_delete is not None or not self._verifies:
             return write_set
         with self.local.connection.plain():
             digest = expected_digest(self.local.connection, write_set)
@@ -292,7 +294,7 @@ class TransactionUnderTest(transaction.Transaction):
         try:
             raise_verdict(outcome)
         except TransactionConflict as conflict:
-            if self.progress.single is None:
+            if self.progress.autocommit_statement is None:
                 raise
             return conflict
         return None

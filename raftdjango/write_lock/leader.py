@@ -3,7 +3,7 @@
 A transaction is identified by its *token*, which is the id of the proposal that will commit it.
 When the leader appends that proposal, all locks of the transaction end.
 
-A write that comes without the lock is appended between two holders. If it has waited for `HELD_S`,
+A write that comes without the lock is appended between two holders. If it has waited for `HOLD_BACK_S`,
 the leader sends it back, and its worker queues for the lock instead.
 
 The leader keeps locks in memory only. It ends the locks of a node that falls silent. A new leader
@@ -22,21 +22,23 @@ from raftdjango.entries import KeyLease, MalformedCommand, Wanted, decode_comman
 from raftdjango.entries.locked_rows import PackedRowName, decode_locked_rows, is_write
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.placement import NotAppended
-from raftdjango.write_lock.limits import LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX, LOCKING_MAX
+from raftdjango.write_lock.limits import (
+    LIMIT_S,
+    LOCKED_ROWS_MAX,
+    LOCKED_ROWS_TOTAL_MAX,
+    LOCKING_MAX,
+    ROWS_LIMIT_S,
+)
 from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-LIMIT_S = 2.0
-"""How long a holder may keep others waiting if its request sets no limit, as legacy requests do."""
-ROWS_LIMIT_S = 8.0
-"""How long a transaction's row locks last after the latest of them was granted."""
 SILENCE_S = 1.0
 """How long locks last without a confirmation. A node confirms them several times a second."""
 GATHER_S = 0.25
 """The longest time that a new leader waits for the nodes to report their workers' locks."""
-HELD_S = 0.5
+HOLD_BACK_S = 0.5
 """How long the leader holds back a write that came without the lock.
 
 This is shorter than the second after which the write's node would send it again.
@@ -81,6 +83,11 @@ class _Requester:
     rows_at: float = 0.0
     """When the transaction was last granted row locks."""
 
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the request came from a worker of a release that does not name its process."""
+        return not self.name
+
 
 class LockKeeper:
     """Grants and ends the locks of one group while this node is its leader."""
@@ -102,7 +109,7 @@ class LockKeeper:
         self.rows = RowLocks()
         self._requesters: dict[bytes, _Requester] = {}
         self._queue: dict[bytes, None] = {}
-        self._held: dict[bytes, float] = {}
+        self._held_back: dict[bytes, float] = {}
         """The ids of the proposals that are held back, each with the time when that began."""
         self._granted_at = 0.0
         self._granted_index = 0
@@ -118,7 +125,12 @@ class LockKeeper:
         self._rows_without_lock_at = float("-inf")
 
     def __len__(self) -> int:
-        return len(self._requesters) + len(self._held) + len(self._unreported) + len(self._deferred)
+        return (
+            len(self._requesters)
+            + len(self._held_back)
+            + len(self._unreported)
+            + len(self._deferred)
+        )
 
     def status(self) -> dict[str, object]:
         """Return the state of the locks, as `raftctl status --json` shows it."""
@@ -127,7 +139,7 @@ class LockKeeper:
         return {
             "holder": None if self.holder is None else self._requesters[self.holder].node_id,
             "waiting": len(self._requesters),
-            "held": len(self._held),
+            "held": len(self._held_back),
             "granted": self.granted,
             "timed_out": self.timed_out,
             "rows": len(self.rows),
@@ -264,7 +276,7 @@ class LockKeeper:
             loser and self._unreported and message.index > self._granted_index
         ):
             self._record_lock_request(requester, message)
-            loser, self._holder_may_have_any_row = self.holder, not requester.name
+            loser, self._holder_may_have_any_row = self.holder, requester.is_legacy
             self.holder, self._granted_at, self._granted_index = token, now, message.index
         if loser is not None:
             # Otherwise the loser's open SQLite transaction would block its machine's applier.
@@ -327,13 +339,13 @@ class LockKeeper:
             or self._unreported
             or (not passes_rows and self.rows.blocking_rows(proposal_id, command) != [])
         ):
-            self._held.setdefault(proposal_id, self._host.now())
+            self._held_back.setdefault(proposal_id, self._host.now())
             return NotAppended.HELD
         return None
 
     def appended(self, proposal_id: bytes, index: int, command: bytes) -> None:
         """Note that a proposal is in the log, and end the locks of its transaction."""
-        self._held.pop(proposal_id, None)
+        self._held_back.pop(proposal_id, None)
         if is_write(command):
             self._last_write = index
         if proposal_id in self._requesters:
@@ -375,7 +387,7 @@ class LockKeeper:
             if token in self._deferred and not self._must_defer(take):
                 del self._deferred[token]
                 self.on_message(sender, take)
-        for proposal_id in list(self._held) if self.holder is None else ():
+        for proposal_id in list(self._held_back) if self.holder is None else ():
             self._host.retry_held(proposal_id)
         if self._has_changed:  # Locks may have ended, and the writes that waited for them go first.
             return
@@ -455,15 +467,17 @@ class LockKeeper:
                 self.rows.end(token)
         if self.holder is not None:
             token, requester = self.holder, self._requesters[self.holder]
-            is_wanted = self._held or self._queue or now < self._paused_until
+            is_wanted = self._held_back or self._queue or now < self._paused_until
             if (is_wanted or self._deferred) and now - self._granted_at >= requester.limit_s:
                 self.timed_out += 1
                 self._revoke(token)
             elif is_wanted:
                 self._send(requester.node_id, LockMessage(token=token, kind=LockMessage.WANTED))
         self._advance()
-        for proposal_id in [each for each, since in self._held.items() if now - since >= HELD_S]:
-            if self._held.pop(proposal_id, None) is not None:
+        for proposal_id in [
+            each for each, since in self._held_back.items() if now - since >= HOLD_BACK_S
+        ]:
+            if self._held_back.pop(proposal_id, None) is not None:
                 self._host.send_back(proposal_id)
 
 

@@ -1,5 +1,9 @@
-"""The bounds on locks. A request that would exceed one is refused."""
+"""How long locks last, and the bounds beyond which a request for locks is refused."""
 
+LIMIT_S = 2.0
+"""How long a holder may keep others waiting if its request sets no limit, as legacy requests do."""
+ROWS_LIMIT_S = 8.0
+"""How long a transaction's row locks last after the latest of them was granted."""
 LOCKING_MAX = 8192
 """The most transactions that may hold or wait for locks, at the leader and on each node."""
 LOCKED_ROWS_MAX = 5000

@@ -19,8 +19,8 @@ from django.test import TestCase, TransactionTestCase
 
 from raftdjango.entries import Statement, WriteSet, decode_command
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
-from raftdjango.management import migration_lock
-from raftdjango.management.migration_lock import MigrationLease
+from raftdjango.management import migration_lease
+from raftdjango.management.migration_lease import MigrationLease
 from tests.backend.helpers import elsewhere, raw, together
 from tests.backend.models import Tag
 from tests.node.nodes import wait_until
@@ -106,7 +106,7 @@ class TestLock(TransactionTestCase):
         call_command("migrate", "sessions", "zero", verbosity=0)
         assert "django_session" not in connection.introspection.table_names()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(migration_lock, "POLL_S", 0.01)
+            patch.setattr(migration_lease, "POLL_S", 0.01)
             outputs = together(self.migrate, 3)
         assert "django_session" in connection.introspection.table_names()
         worked = [output for output in outputs if "Applying sessions.0001_initial... OK" in output]
@@ -122,9 +122,9 @@ class TestLock(TransactionTestCase):
 
         with (
             pytest.MonkeyPatch.context() as patch,
-            migration_lock.migration_lock(connection.replication, on_wait=on_wait),
+            migration_lease.migration_lock(connection.replication, on_wait=on_wait),
         ):
-            patch.setattr(migration_lock, "POLL_S", 0.01)
+            patch.setattr(migration_lease, "POLL_S", 0.01)
         assert told == [f"n1 (process {os.getpid()})"]
 
     def test_a_long_migration_keeps_it(self) -> None:
@@ -136,8 +136,10 @@ class TestLock(TransactionTestCase):
             return int(until_ms)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(migration_lock, "RENEW_S", 0.01)
-            with migration_lock.migration_lock(connection.replication, on_wait=pytest.fail) as mine:
+            patch.setattr(migration_lease, "RENEW_S", 0.01)
+            with migration_lease.migration_lock(
+                connection.replication, on_wait=pytest.fail
+            ) as mine:
                 first = until(mine)
                 wait_until(lambda: until(mine) > first, "the lock renewed")
         assert not lock_row()

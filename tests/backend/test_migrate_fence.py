@@ -15,8 +15,8 @@ from django.test import TransactionTestCase
 
 from raftdjango.entries import MigrationLock, WriteSet, decode_command
 from raftdjango.exceptions import MigrationLockLost
-from raftdjango.management import migration_lock
-from raftdjango.management.migration_lock import MigrationLease
+from raftdjango.management import migration_lease
+from raftdjango.management.migration_lease import MigrationLease
 from tests.backend.helpers import elsewhere, raw
 from tests.backend.models import Account, Booking
 from tests.node.nodes import wait_until
@@ -41,7 +41,7 @@ class TestFence(TransactionTestCase):
         call_command("migrate", "sessions", "zero", verbosity=0)
         Account.objects.create(name="a")
         # A process that takes the lock has lost it the next moment.
-        self.enterContext(mock.patch.multiple(migration_lock, LEASE_MS=0, POLL_S=0.01))
+        self.enterContext(mock.patch.multiple(migration_lease, LEASE_MS=0, POLL_S=0.01))
 
     def tearDown(self) -> None:
         raw("DROP TABLE IF EXISTS made")
@@ -162,8 +162,8 @@ class TestFence(TransactionTestCase):
     def test_the_thread_that_renews_says_so(self) -> None:
         """And does not take it anew, though it is free: the plan is from before."""
         with (
-            mock.patch.object(migration_lock, "RENEW_S", 0.001),
-            migration_lock.migration_lock(connection.replication, on_wait=pytest.fail) as mine,
+            mock.patch.object(migration_lease, "RENEW_S", 0.001),
+            migration_lease.migration_lock(connection.replication, on_wait=pytest.fail) as mine,
         ):
             with self.assertLogs("raftdjango.migrations", "ERROR"):
                 elsewhere(self.have_the_lock_for_a_while)

@@ -26,7 +26,8 @@ from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.leadership_transfer import LeadershipTransfer, until
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.worker_pb2 import LeaseKeys
-from raftdjango.write_lock.leader import GATHER_S, LIMIT_S
+from raftdjango.write_lock.leader import GATHER_S
+from raftdjango.write_lock.limits import LIMIT_S
 from raftdjango.write_lock.node import WELCOME_S
 from tests.node.nodes import NODE_TIMEOUT_S
 from tests.write_lock.world import deleting

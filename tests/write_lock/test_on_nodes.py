@@ -49,7 +49,7 @@ class Site(Cluster):
 @pytest.fixture
 def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     # Nothing here depends on how fast the machine is.
-    for name in ("SILENCE_S", "HELD_S", "GATHER_S", "ROWS_LIMIT_S"):
+    for name in ("SILENCE_S", "HOLD_BACK_S", "GATHER_S", "ROWS_LIMIT_S"):
         monkeypatch.setattr(keeper, name, 600.0)
     monkeypatch.setattr(leadership_transfer, "DRAIN_S", NODE_TIMEOUT_S)
     monkeypatch.setattr(group, "DRAIN_S", NODE_TIMEOUT_S)
@@ -86,7 +86,7 @@ def test_the_next_holder_sees_the_last_ones_write_before_its_own_node_does(site)
 def test_a_write_that_is_sent_back_was_not_made_and_may_be_made_under_the_lock(
     site, monkeypatch, at
 ):
-    monkeypatch.setattr(keeper, "HELD_S", 0.05)
+    monkeypatch.setattr(keeper, "HOLD_BACK_S", 0.05)
     holder, writer = site.client(site.second), site.client(getattr(site, at))
     lock(holder, b"t")
     with pytest.raises(LockedOut):

@@ -10,7 +10,7 @@ from raftdjango.entries import Barrier, KeyLease
 from raftdjango.node.proposals import forwarded as forwards
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock import leader, node
-from raftdjango.write_lock.leader import HELD_S, SILENCE_S
+from raftdjango.write_lock.leader import HOLD_BACK_S, SILENCE_S
 from tests.node.nodes import asking
 from tests.write_lock.world import SENT_BACK, deleting
 
@@ -62,7 +62,7 @@ def test_a_write_that_has_waited_is_sent_back_and_never_appended(world, n2, name
     writer = world.nodes[name]
     n2.take(b"t")
     writer.write(b"w")
-    world.pass_time(HELD_S - 0.1)
+    world.pass_time(HOLD_BACK_S - 0.1)
     assert writer.ends == {}
     world.pass_time(0.2)
     assert writer.ends == {b"w": SENT_BACK}

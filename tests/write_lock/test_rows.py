@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock import leader, node
-from raftdjango.write_lock.leader import ROWS_LIMIT_S
+from raftdjango.write_lock.limits import ROWS_LIMIT_S
 from raftdjango.write_lock.node import REPEAT_S
 from tests.node.nodes import asking
 from tests.write_lock.world import SENT_BACK, deleting

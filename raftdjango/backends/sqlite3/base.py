@@ -167,12 +167,14 @@ class ReplicatedDatabaseWrapperMixin:
     # -- transactions ---------------------------------------------------------------------------
 
     def _set_autocommit(self, autocommit: bool) -> None:  # noqa: FBT001 - Django's signature
-        """Follow Django's switch. The driver stays in autocommit, since the backend
-        executes BEGIN."""
+        """Commit when the project switches autocommit back on, as stock SQLite does.
+
+        The driver itself always stays in autocommit, since the backend executes BEGIN.
+        """
         was_manual, self._is_manual = self._is_manual, not autocommit
         if autocommit and was_manual:
             with self.wrap_database_errors:  # type: ignore[attr-defined]
-                self.replication.transaction.commit()  # Stock SQLite commits here too.
+                self.replication.transaction.commit()
         elif autocommit and self.replication.transaction.is_open:
             self._rollback()  # A signal handler's exception has broken off the commit.
 

@@ -2,7 +2,7 @@
 
 SQLite chooses these keys, counting on from the largest that a table has had. After a yield, the
 next holder would get the keys that this transaction's code already knows. So a transaction that
-yields reserves them with a `KeyLease`, and every holder counts on from behind all leases. A replay
+yields reserves them with a `KeyLease`, and every holder counts on past all leases. A replay
 then gives the keys as parameters: see `Keys.pin`.
 """
 
@@ -46,28 +46,29 @@ class Keys:
 
     def __init__(self, local: LocalTransaction) -> None:
         self._local = local
-        self._counted_from: dict[str, int] = {}
+        self._counter_at_begin: dict[str, int] = {}
         """SQLite's counter when the local transaction began."""
-        self._taken: dict[str, int] = {}
+        self._max_key_at_begin: dict[str, int] = {}
         """The largest key that anyone had used or leased when the local transaction began."""
-        self._counted: dict[str, int] = {}
-        """SQLite's counter when the local transaction ended, if that is beyond `_taken`."""
-        self._used: dict[str, int] = {}
+        self._counter_at_end: dict[str, int] = {}
+        """SQLite's counter when the local transaction ended, if that is
+        beyond `_max_key_at_begin`."""
+        self._max_own_key: dict[str, int] = {}
         """The largest key that this transaction has used."""
         self._unreserved: dict[str, int] = {}
         """The first key that the project's code knows and that no lease protects."""
         self._reserved: dict[str, range] = {}
 
-    def count_behind_leases(self) -> str | None:
+    def advance_past_leases(self) -> str | None:
         """Raise SQLite's counters past all leases, in a local transaction that has just begun.
 
         Return a table in which others have taken a key that this transaction's code knows, if there
         is one.
         """
         connection, counters = self._local.connection, self._counters()
-        self._taken, self._used = dict(counters), {}
+        self._max_key_at_begin, self._max_own_key = dict(counters), {}
         for table, leased in connection.rows(_LEASED):
-            self._taken[table] = max(leased, counters.get(table, 0))
+            self._max_key_at_begin[table] = max(leased, counters.get(table, 0))
             own = self._reserved.get(table, range(0))
             # If this transaction's lease is the last, SQLite chooses the same keys again, also for
             # raw SQL.
@@ -77,31 +78,34 @@ class Keys:
                     connection.rows("DELETE FROM main.sqlite_sequence WHERE name = ?", (table,))
                     connection.rows("INSERT INTO main.sqlite_sequence VALUES (?, ?)", (table, last))
                 counters[table] = last
-        self._counted_from = counters
+        self._counter_at_begin = counters
         return next(
-            (t for t, key in self._unreserved.items() if key <= self._taken.get(t, 0)), None
+            (t for t, key in self._unreserved.items() if key <= self._max_key_at_begin.get(t, 0)),
+            None,
         )
 
     def pin(self, returned: ReturnedKeys, step: HistoryStep) -> HistoryStep:
         """Return the INSERT for a replay, with the keys that SQLite has chosen in place of NULL."""
         table, params = returned.table, list(step.params)
-        counted_from, taken = self._counted_from.get(table, 0), self._taken.get(table, 0)
+        counter, taken = self._counter_at_begin.get(table, 0), self._max_key_at_begin.get(table, 0)
         for place, key in returned.by_place:
             # An upsert also returns the keys of rows that existed before.
-            if params[place : place + 1] == [None] and key > counted_from:
+            if params[place : place + 1] == [None] and key > counter:
                 params[place] = key
                 if key > taken:
                     self._unreserved.setdefault(table, key)
-                    self._used[table] = max(key, self._used.get(table, 0))
+                    self._max_own_key[table] = max(key, self._max_own_key.get(table, 0))
         return replace(step, params=tuple(params))
 
     def note_used(self) -> None:
         """Read how far SQLite has counted, before the local transaction is rolled back."""
-        self._counted = {
-            t: last for t, last in self._counters().items() if last > self._taken.get(t, 0)
+        self._counter_at_end = {
+            t: last
+            for t, last in self._counters().items()
+            if last > self._max_key_at_begin.get(t, 0)
         }
-        for table, last in self._counted.items():
-            self._used[table] = max(last, self._used.get(table, 0))
+        for table, last in self._counter_at_end.items():
+            self._max_own_key[table] = max(last, self._max_own_key.get(table, 0))
 
     def reserve_ignored(
         self, client: NodeClient, token: bytes, operations: Sequence[Operation]
@@ -111,7 +115,7 @@ class Keys:
         The entry has no such rows, so the appliers' counters would otherwise stay lower than stock
         SQLite's.
         """
-        unseen = dict(self._counted)
+        unseen = dict(self._counter_at_end)
         for each in reversed(operations if unseen else ()):
             if type(each) is Insert and (unseen.get(each.table.name),) == each.table.key_of(
                 each.row
@@ -120,15 +124,15 @@ class Keys:
                 if not unseen:
                     break
         if unseen:
-            self._used = unseen
+            self._max_own_key = unseen
             self.reserve(client, token)
 
     def reserve(self, client: NodeClient, token: bytes) -> bool:
         """Lease the used keys, under the write lock. Return whether all were granted."""
-        used, self._used = self._used, {}
+        used, self._max_own_key = self._max_own_key, {}
         has_all = True
         for table, last in used.items():
-            first, verdict = self._taken.get(table, 0) + 1, None
+            first, verdict = self._max_key_at_begin.get(table, 0) + 1, None
             with suppress(OperationalError):
                 expires_at_ms = client.cluster_time_ms() + int(2000 * RESERVE_S)
                 lease = KeyLease(table, last + 1 - first)

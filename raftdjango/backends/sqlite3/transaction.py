@@ -86,17 +86,17 @@ class Progress:
 
     mode: Mode
     keys: Keys
-    locks_to_read: bool
+    lock_at_next_query: bool
     """Whether the next query takes the write lock. After a yield, queries go on without it."""
     history: History = field(default_factory=History)
-    is_intact: bool = False
+    is_caught_up: bool = False
     """Whether the local transaction has executed the whole history. If not, a replay is due."""
-    condition: ChangeWhere | None = None
+    large_delete: ChangeWhere | None = None
     """The transaction's only statement, if that is a large DELETE whose rows were only counted."""
-    single: UserStatement | None = None
+    autocommit_statement: UserStatement | None = None
     """The statement, if it is a transaction of its own. Its answer is given after the commit."""
-    failure: sqlite3.Error | None = None
-    """The error that a single statement raises once the rows before the error are committed."""
+    error_after_commit: sqlite3.Error | None = None
+    """The error that this statement raises once the rows before the error are committed."""
     is_ending: bool = False
     """Whether commit or rollback has begun. If a signal breaks that off, no commit may follow."""
     met_outage: bool = False
@@ -110,16 +110,19 @@ class Progress:
 def _without_watchdog(
     method: Callable[Concatenate[Transaction, P], R],
 ) -> Callable[Concatenate[Transaction, P], R]:
-    """Keep the watchdog out while the connection's own thread is in the method."""
+    """Keep the watchdog out while the connection's own thread is in the method.
+
+    However the method ends, restore `_refuses_writes` and restart the clock of idle time.
+    """
 
     @functools.wraps(method)
     def guarded(self: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> R:
         with self._mutex:
-            was_switching = self._is_switching
+            refused_before = self._refuses_writes
             try:
                 return method(self, *args, **kwargs)
             finally:
-                self._is_switching, self._idle_since = was_switching, time.monotonic()
+                self._refuses_writes, self._idle_since = refused_before, time.monotonic()
 
     return guarded
 
@@ -151,13 +154,16 @@ class Transaction:
         """The compiler sets this while it executes a query with `select_for_update()`."""
         self._mutex = threading.RLock()
         self._idle_since = 0.0
-        self._is_switching = False
-        """Whether the worker locks, replays or commits. A signal handler may not write then."""
+        self._refuses_writes = False
+        """Set while the worker locks, replays or commits, when a signal handler must not write."""
         self._is_forgotten = False
 
     @property
     def takes_locks(self) -> bool:
-        """Whether other transactions may run beside this one, so that it has to take locks."""
+        """Whether other transactions may run beside this one, so that it has to take locks.
+
+        Only the subclass in `raftdjango.testing` ever says no, here and in `pins_keys`.
+        """
         return True
 
     @property
@@ -177,15 +183,15 @@ class Transaction:
         try:
             if progress.mode.name == modes.IMMEDIATE:
                 progress.met_outage = not self.lock.take(progress.mode, optional=True)
-                progress.locks_to_read = not progress.met_outage
+                progress.lock_at_next_query = not progress.met_outage
             self.local.open_to_read()
-            progress.is_intact = True
+            progress.is_caught_up = True
         except BaseException:
             self.roll_back()
             raise
 
     def _new_progress(self, mode: Mode) -> Progress:
-        return Progress(mode, Keys(self.local), locks_to_read=mode.name != modes.DEFERRED)
+        return Progress(mode, Keys(self.local), lock_at_next_query=mode.name != modes.DEFERRED)
 
     def _ensure_begun(self) -> None:
         """Begin a transaction with its first statement, as SQLite does when autocommit is off."""
@@ -207,28 +213,28 @@ class Transaction:
             self._prepare(needs_lock=True)
 
     def _prepare(
-        self, *, writes: bool = False, needs_lock: bool = False, reads: bool = False
+        self, *, writes: bool = False, needs_lock: bool = False, may_lock: bool = False
     ) -> None:
         """Take the lock if the next statement needs it, and replay the history if that is due."""
         progress, lock = self.progress, self.lock
         writes |= progress.history.writes
-        self._is_switching = True
+        self._refuses_writes = True
         while True:
             try:
                 if lock.must_yield():
                     self._yield()
                 if lock.hold is None and (
-                    writes or needs_lock or (reads and progress.locks_to_read)
+                    writes or needs_lock or (may_lock and progress.lock_at_next_query)
                 ):
                     self._wait_for_lock(optional=not (writes or needs_lock))
-                if not progress.is_intact or (
+                if not progress.is_caught_up or (
                     writes and self.local.state is not LocalState.WRITING
                 ):
                     self._replay(writes=writes)
             except Interrupted:
                 self._yield_in_statement()
             else:
-                self._is_switching = progress.is_ending
+                self._refuses_writes = progress.is_ending
                 return
 
     def _wait_for_lock(self, *, optional: bool) -> None:
@@ -273,7 +279,7 @@ class Transaction:
         hold = self.lock.hold
         if hold is not None and hold.is_lost:
             self.progress.met_outage = True
-        elif hold is not None and self.progress.single is None:
+        elif hold is not None and self.progress.autocommit_statement is None:
             self.progress.keys.reserve(self.proposer.client, hold.token)
 
     def _yield_in_statement(self) -> None:
@@ -288,35 +294,40 @@ class Transaction:
     ) -> list[LockedRow] | None:
         """Lock the rows that a query has given as this answer.
 
-        Return the rows that others have locked, or None if the rows may have changed. Unless the
-        result is an empty list, the history forgets the query, and the caller executes it again.
+        Return one of three things:
+
+        * An empty list: all rows are locked.
+        * The rows that were refused because others have them, for `skip_locked`.
+        * None: the rows may have changed since the query has read them.
+
+        In the last two cases the history forgets the query, and the caller executes it again.
         """
-        taken = None
+        refused = None
         try:
-            taken = self._lock_rows(list(rows), wanted) if self.progress.is_intact else None
+            refused = self._lock_rows(list(rows), wanted) if self.progress.is_caught_up else None
         finally:
-            if taken != []:
+            if refused != []:
                 self.progress.history.forget(answer)
-        return taken
+        return refused
 
     def _lock_rows(self, rows: list[LockedRow], wanted: Wanted) -> list[LockedRow] | None:
         lock, is_writing = self.lock, self.local.state is LocalState.WRITING
         # A holder must not wait for rows: their holder needs the write lock to finish.
         at_first = Wanted.NOWAIT if lock.hold is not None and wanted is Wanted.WAIT else wanted
-        index, taken = lock.take_rows(rows, at_first, at_once=is_writing)
-        if taken and wanted is Wanted.NOWAIT:
+        index, refused = lock.take_rows(rows, at_first, at_once=is_writing)
+        if refused and wanted is Wanted.NOWAIT:
             raise OperationalError(
-                f"{row_name(taken[0].table, taken[0].values)} is taken by another transaction, and the query "
+                f"{row_name(refused[0].table, refused[0].values)} is taken by another transaction, and the query "
                 "was not to wait for it (nowait=True)."
             )
-        if taken and wanted is Wanted.WAIT:
+        if refused and wanted is Wanted.WAIT:
             self._yield()
             lock.take_rows(rows, Wanted.WAIT, at_once=True)
             return None
         if index and not is_writing and index > self.local.snapshot().index:
             self._close_local()
-            return taken or None
-        return taken
+            return refused or None
+        return refused
 
     # -- 3. execute -----------------------------------------------------------------------------
 
@@ -325,7 +336,7 @@ class Transaction:
         """Execute one of the project's statements."""
         django, kind = self.django, statement.kind
         statement.as_statement = django.writes_as_statements
-        if self._is_switching:  # Only a signal handler gets here.
+        if self._refuses_writes:  # Only a signal handler gets here.
             if kind is not Kind.READ:
                 raise OperationalError(INTERRUPTED)
             self.local.run(statement.run)
@@ -376,10 +387,10 @@ class Transaction:
         if self.blind.send(statement, self._schema_version):
             return
         progress = self.progress = self._new_progress(self.django.next_mode(None))
-        progress.single, progress.history.writes, self.is_open = statement, True, True
+        progress.autocommit_statement, progress.history.writes, self.is_open = statement, True, True
         self.commit()
-        if progress.failure is not None:
-            raise progress.failure
+        if progress.error_after_commit is not None:
+            raise progress.error_after_commit
 
     def _schema_version(self) -> int:
         return self.local.capture.follow_version(self.local.snapshot().schema_version)
@@ -394,18 +405,20 @@ class Transaction:
         progress, kind = self.progress, statement.kind
         if (
             kind in SAVEPOINTS
-            and not progress.is_intact
+            and not progress.is_caught_up
             and self._note_savepoint(kind, savepoint_name(statement.sql))
         ):
             # The replay will execute it, so it needs no lock now.
             progress.history.add(statement.step(StatementAnswer(None)))
             return True
-        if kind not in SAVEPOINTS or not progress.is_intact:
-            reads = self.for_update in (None, Wanted.WAIT)
+        if kind not in SAVEPOINTS or not progress.is_caught_up:
+            # Queries with `skip_locked` or `nowait` lock rows only.
+            may_lock = self.for_update in (None, Wanted.WAIT)
             self._prepare(
-                writes=kind in WRITES, needs_lock=self.for_update is Wanted.WAIT, reads=reads
+                writes=kind in WRITES, needs_lock=self.for_update is Wanted.WAIT, may_lock=may_lock
             )
-            progress.locks_to_read &= not reads
+            if may_lock:
+                progress.lock_at_next_query = False
         capture, hold = self.local.capture, self.lock.hold
         locked = (
             hold.locked_tables if hold and kind is Kind.WRITE and not statement.has_waited else ()
@@ -435,12 +448,12 @@ class Transaction:
             return False
         self._prepare(needs_lock=True)
         self.follow_schema()
-        condition = large_deletes.count_instead(self.local, self.blind, statement)
-        if condition is not None:
+        large_delete = large_deletes.count_instead(self.local, self.blind, statement)
+        if large_delete is not None:
             self._remember(statement)
             self._close_local()
-            progress.history.writes, progress.condition = True, condition
-        return condition is not None
+            progress.history.writes, progress.large_delete = True, large_delete
+        return large_delete is not None
 
     def _perform(self, statement: UserStatement) -> None:
         """Run a statement in the local transaction, for the first time or in a replay."""
@@ -484,7 +497,7 @@ class Transaction:
     def commit(self) -> None:
         """Commit the transaction. Afterwards it is over, whether the commit has failed or not."""
         self._raise_if_aborted()
-        progress, attempts, self._is_switching = self.progress, 0, True
+        progress, attempts, self._refuses_writes = self.progress, 0, True
         is_due = self.is_open and progress.history.writes and not progress.is_ending
         progress.is_ending = True
         try:
@@ -497,9 +510,10 @@ class Transaction:
                     self._wait_for_lock(optional=False)
                     continue
                 attempts += 1
-                progress.met_outage = True
                 if conflict is None:
                     return
+                # A rejected entry usually means that the lock was lost with a leader or raftnode.
+                progress.met_outage = True
                 if attempts == ATTEMPTS_MAX:
                     raise conflict
         finally:
@@ -507,18 +521,19 @@ class Transaction:
 
     def _try_commit(self, progress: Progress) -> TransactionConflict | None:
         """Propose what the transaction has changed. Return the conflict if a replay is due."""
-        condition, progress.condition = progress.condition, None
-        if condition is None or self.lock.hold is None:
-            condition = None
-            if not progress.is_intact:
+        large_delete, progress.large_delete = progress.large_delete, None
+        # A large DELETE's count holds only under the lock. Otherwise a replay executes it.
+        if large_delete is None or self.lock.hold is None:
+            large_delete = None
+            if not progress.is_caught_up:
                 self._prepare()
         journal = self.local.capture.read_journal()
-        if condition is None and self._fits_pieces(journal):
+        if large_delete is None and self._fits_pieces(journal):
             self._close_local()
             if self.lock.hold and progress.keys.reserve(self.proposer.client, self.lock.token):
                 return self._commit_in_pieces(journal)
-            self._prepare()
-        write_set = self._collect(journal, condition)
+            self._prepare()  # Without a lease of its keys, the insert is sent whole.
+        write_set = self._collect(journal, large_delete)
         self._close_local()
         if self.lock.hold is not None and not progress.history.changes_schema:
             changes = write_set.operations if write_set else ()
@@ -529,12 +544,14 @@ class Transaction:
         # the leader that granted the lock had been deposed.
         self.lock.end()
         self.freshness.refresh(get_settings().commit_timeout_s)
-        is_true = self.local.snapshot().term == progress.history.snapshot.term
-        return None if is_true else TransactionConflict(CAME_FIRST)
+        is_same_term = self.local.snapshot().term == progress.history.snapshot.term
+        return None if is_same_term else TransactionConflict(CAME_FIRST)
 
-    def _collect(self, journal: Journal, condition: ChangeWhere | None = None) -> WriteSet | None:
+    def _collect(
+        self, journal: Journal, large_delete: ChangeWhere | None = None
+    ) -> WriteSet | None:
         """Return the write-set of the journal or of a large DELETE, or None if no row changed."""
-        changes = tuple(operations(journal)) if condition is None else (condition,)
+        changes = tuple(operations(journal)) if large_delete is None else (large_delete,)
         if not changes:
             return None
         snapshot = self.progress.history.snapshot
@@ -564,7 +581,11 @@ class Transaction:
 
     def _fits_pieces(self, journal: Journal) -> bool:
         progress = self.progress
-        statements: Any = [progress.single] if progress.single else progress.history.steps
+        statements: Any = (
+            [progress.autocommit_statement]
+            if progress.autocommit_statement
+            else progress.history.steps
+        )
         return not progress.was_in_pieces and large_inserts.fits(
             self.local, self.proposer, statements, journal
         )
@@ -585,7 +606,7 @@ class Transaction:
     @_without_watchdog
     def roll_back(self) -> None:
         """End the transaction, and forget the error that has aborted it."""
-        self._is_switching = self.progress.is_ending = True
+        self._refuses_writes = self.progress.is_ending = True
         if not self._is_forgotten:  # A signal handler may have closed the connection.
             self._end_with(None)
         self.is_open, self.aborted = False, None
@@ -596,25 +617,25 @@ class Transaction:
     def _close_local(self) -> None:
         """Roll the local transaction back. A replay can bring it to the same point again."""
         progress, state = self.progress, self.local.state
-        if progress.is_intact and state is LocalState.WRITING:
+        if progress.is_caught_up and state is LocalState.WRITING:
             progress.keys.note_used()
-        elif progress.is_intact and state is LocalState.READING and progress.history.count:
+        elif progress.is_caught_up and state is LocalState.READING and progress.history.count:
             progress.history.snapshot = self.local.snapshot()
-        progress.is_intact = False
+        progress.is_caught_up = False
         self.local.close()
 
     def _replay(self, *, writes: bool) -> None:
         """Open a local transaction on the latest snapshot, and execute the history in it."""
         progress, history, local = self.progress, self.progress.history, self.local
         self._close_local()
-        progress.condition = None
+        progress.large_delete = None
         if not writes:
             local.capture.follow_schema()
             local.open_to_read()
         elif not self._open_to_write():
             raise Interrupted
         snapshot = local.snapshot()
-        lost_keys_of = progress.keys.count_behind_leases() if writes else None
+        lost_keys_of = progress.keys.advance_past_leases() if writes else None
         if lost_keys_of and history.count:
             conflict: TransactionConflict | None = conflicts.key_taken(lost_keys_of)
         else:
@@ -630,13 +651,13 @@ class Transaction:
                 conflict, progress.mode, snapshot.index, met_outage=progress.met_outage
             )
             self._abort(conflict)
-        if progress.single is not None:
+        if progress.autocommit_statement is not None:
             try:
-                progress.failure = None
-                self._perform(progress.single)
+                progress.error_after_commit = None
+                self._perform(progress.autocommit_statement)
             except sqlite3.Error as error:
-                progress.failure = error
-        history.snapshot, progress.is_intact = snapshot, True
+                progress.error_after_commit = error
+        history.snapshot, progress.is_caught_up = snapshot, True
 
     def _open_to_write(self) -> bool:
         wait_s = LOCAL_WAIT_S if self.lock.hold else self.lock.timeout_s
@@ -670,7 +691,7 @@ class Transaction:
         raise error
 
     def _end_with(self, error: ReplicationError | None) -> None:
-        self.aborted, self.progress.is_intact = error, False
+        self.aborted, self.progress.is_caught_up = error, False
         try:
             self.local.close()
         finally:

@@ -18,12 +18,12 @@ from django.db import connections
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import database_folder_problem
 from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
-from raftdjango.management.migration_lock import migration_lock
+from raftdjango.management.migration_lease import migration_lock
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.management.migration_lock import MigrationLease
+    from raftdjango.management.migration_lease import MigrationLease
 
 
 ATTEMPTS = 3

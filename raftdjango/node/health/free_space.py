@@ -1,7 +1,7 @@
 """Measures free disk space, and recognizes the errors that a full disk causes.
 
 A full disk is not a broken disk, so the raftnode keeps running. When it reopens the group, it reads
-again whatever the failed write has left.
+again whatever the failed write has left. `faults.py` decides when there is enough space for that.
 """
 
 from __future__ import annotations

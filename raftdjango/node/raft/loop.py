@@ -90,7 +90,7 @@ class RaftLoop:
         """The number of reads that the core has not answered yet."""
 
     def start(self) -> None:
-        """Carry out the core's first effects, and set its timer."""
+        """Schedule the first step, which carries out the core's effects and sets its timer."""
         self.touch()
 
     def stop(self) -> None:

@@ -15,7 +15,7 @@ from django.db.models import F
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import WriteSet, decode_command
-from raftdjango.management import migration_lock
+from raftdjango.management import migration_lease
 from tests.cluster.evolving.models import Book
 from tests.cluster.scripts import *  # noqa: F403
 from tests.waiting import wait_until
@@ -95,7 +95,7 @@ def migrate_and_fail() -> None:
         migrate_to("0002")
 
 
-@mock.patch.object(migration_lock, "LEASE_MS", 2000)
+@mock.patch.object(migration_lease, "LEASE_MS", 2000)
 def migrate_and_hang(started_file: str) -> None:
     """Stop for good between the steps of the migration that is not atomic."""
     module = importlib.import_module(CONVERT)
@@ -113,7 +113,7 @@ def migrate_and_hang(started_file: str) -> None:
         migrate_to("0005")
 
 
-@mock.patch.object(migration_lock, "LEASE_MS", 1000)
+@mock.patch.object(migration_lease, "LEASE_MS", 1000)
 def migrate_rows(started_file: str, go_on_file: str) -> None:
     """A migration without conflicts: it inserts a row. Half-way it waits for a file."""
     module = importlib.import_module(SLUG)

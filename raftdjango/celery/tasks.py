@@ -28,6 +28,7 @@ def back_up(folder: str, keep: int = 14) -> list[str]:
     """Back up each replicated database, check that the file is restorable, and delete old ones."""
     written = []
     for alias in replicated_aliases():
+        backup.check_not_diverged(alias, timeout_s=TIMEOUT_S)
         name = group_of(alias)
         target = Path(folder) / f"{name}-{timezone.now():%Y%m%dT%H%M%S%f}.sqlite3"
         backup.back_up(database_path(alias), target, _ignore_progress)

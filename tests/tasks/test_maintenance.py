@@ -1,0 +1,21 @@
+"""The nightly backup never replaces good files with copies of a database that differs."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from raftdjango.celery.tasks import back_up
+from raftdjango.ops.errors import CommandRefused
+
+
+def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transactional_db):
+    old = tmp_path / "default-20260101T000000000000.sqlite3"
+    old.touch()
+    with (
+        patch("raftdjango.ops.backup.get_status", return_value={"differs": "in shop_order"}),
+        pytest.raises(CommandRefused, match=r"on another machine.*in shop_order"),
+    ):
+        back_up(str(tmp_path), keep=1)
+    assert list(tmp_path.iterdir()) == [old]

@@ -160,7 +160,8 @@ class Applier:
                 return None
             if batch.existing_rows and has_long_row(self._connection, batch.existing_rows):
                 self._time_zone_errors.clear()
-                self._cursor.execute("ROLLBACK")
+                if self._connection.in_transaction:  # SQLite ends it after some errors of reading.
+                    self._cursor.execute("ROLLBACK")
                 return None
             return self._commit(batch.group)
         except (sqlite3.Error, MemoryError) as error:

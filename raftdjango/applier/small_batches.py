@@ -112,7 +112,7 @@ def _count_rows(
         ):
             return inf
         sql = table_sql.get(operation.table)
-        if sql.has_triggers:
+        if sql.has_triggers or sql.has_generated_columns:  # These may compute values of any size.
             return inf
         if isinstance(operation, (BlindInsert, Insert)):
             continue

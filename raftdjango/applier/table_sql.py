@@ -64,6 +64,8 @@ class TableSql:
         self.definition = schema.table(table.name)
         """The table as the database declares it, or None if it does not exist."""
         self.has_autoincrement = self.definition is not None and self.definition.has_autoincrement
+        declared = self.definition
+        self.has_generated_columns = bool(declared and declared.all_columns != declared.columns)
         self.fold = schema.fold
         self.generated: tuple[str, ...] = ()
         """The generated columns that foreign keys use. `select` reads them after the others."""

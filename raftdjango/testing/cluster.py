@@ -14,6 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from django.core.exceptions import ImproperlyConfigured
+
 from raftdjango.applier import Applier, LogEntry, commands, open_database
 from raftdjango.applier.conflict_winners import ConflictWinners
 from raftdjango.backends.sqlite3.capture.journal import new_pins
@@ -164,10 +166,16 @@ class InProcessClient:
     ) -> Outcome:
         """Apply the command as soon as no other thread's lock is in the way, or inject a fault."""
         cluster = self.cluster
-        if in_test_case(self._django.wrapper):
-            transaction = replication_of(self._django.wrapper).transaction
-            assert isinstance(transaction, TransactionUnderTest)
-            return transaction.apply_here(command, cluster.time_ms())
+        wrapper = self._django.wrapper
+        if wrapper.connection is not None:
+            transaction = replication_of(wrapper).transaction
+            if not isinstance(transaction, TransactionUnderTest):
+                raise ImproperlyConfigured(
+                    f"This thread opened the database {wrapper.alias!r} before it became a test "
+                    "database. Close that connection first: django.db.connections.close_all()."
+                )
+            if in_test_case(wrapper):
+                return transaction.apply_here(command, cluster.time_ms())
         try:
             outcome = injection.apply_or_fail(
                 self._django.alias,

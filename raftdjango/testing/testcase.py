@@ -304,6 +304,11 @@ class TransactionUnderTest(transaction.Transaction):
         super().roll_back()
         self._owner, self._has_kept_rows = None, False
 
+    def forget(self, *, in_child: bool = False) -> None:
+        """Drop the transaction of a closed connection, and any block that waits for `settle`."""
+        super().forget(in_child=in_child)
+        self._owner, self._has_kept_rows = None, False
+
     # -- apply ----------------------------------------------------------------------------------
 
     def apply_here(self, command: bytes, time_ms: int) -> Outcome:

@@ -66,6 +66,7 @@ HEAVY = {
     "a parent's key that is made of another column": lambda node: node.command(
         BlindUpdate(MADE, ((1,),), ((1, "b"),))
     ),
+    "a generated column": lambda node: node.command(Insert(MADE, (2, "b"))),
     "a legacy read": lambda node: node.command(node.read(P, 1)),
     "a table of the product's own": lambda node: node.command(
         BlindDelete(Table("raftdjango_key", ("table_name",), (0,)), (("p",),))

@@ -9,11 +9,13 @@ from unittest import mock
 
 import pytest
 from django.contrib.contenttypes.models import ContentType
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3.base import DatabaseWrapper
+from raftdjango.backends.sqlite3.replication import substitutes
 from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.entries import Statement
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
@@ -33,6 +35,14 @@ class TestTestDatabase(TransactionTestCase):
         assert Path(connection.settings_dict["NAME"]).is_file()
         assert raw("PRAGMA journal_mode") == [("wal",)]
         assert isinstance(connection.replication.client, InProcessClient)
+
+    def test_a_connection_from_before_the_switch_is_refused(self) -> None:
+        """It would ignore `VERIFY` and injected conflicts."""
+        with closing(connection.copy()) as early:
+            with mock.patch.dict(substitutes, clear=True):
+                early.ensure_connection()
+            with pytest.raises(ImproperlyConfigured, match="before it became a test database"):
+                early.cursor().execute("INSERT INTO backend_account VALUES (1, 'ada', 0)")
 
     def test_a_clone_has_what_is_only_in_the_log_ahead(self) -> None:
         Account.objects.create(name="ada")

@@ -87,6 +87,8 @@ class Applier:
         self._checkpoints = Checkpoints(connection)
         self._state = AppliedState()
         self._foreign_keys_on: bool | None = None
+        self.current: tuple[int, Command | None] | None = None
+        """The index and command of the entry that is being applied. Any thread may read this."""
         self.members_changed = False
         """Whether an entry has changed the table of members. The caller resets the flag."""
         self.hand_over_to = ""
@@ -221,6 +223,8 @@ class Applier:
         except BaseException:
             self._roll_back()
             raise
+        finally:
+            self.current = None
         self._state = self._machine.state
         return applied
 
@@ -237,6 +241,7 @@ class Applier:
                 raise OutOfOrder(
                     f"Entry {entry.index} was to be applied where entry {index} belongs."
                 )
+            self.current = index, command
             applied.append(machine.apply(entry, command, verdict))
         self._time_zone_errors.check()
         machine.store(group.entries[-1][0])

@@ -42,6 +42,13 @@ def format_status(alias: str, status: Mapping[str, Any], style: Style, timeout_s
         )
     if held_up_by := status.get("log_held_up_by"):
         lines.append(style.WARNING(long_log_warning(held_up_by)))
+    if long := status.get("long_entry"):
+        lines.append(
+            style.WARNING(
+                f"{status.get('node')} has been applying entry {long['index']} for {long['seconds']} s "
+                f"(tables: {', '.join(long['tables']) or 'unknown'}); later writes wait for it"
+            )
+        )
     low, reason = status.get("disk_low"), status.get("not_ready_reason")
     if low and low != reason:
         lines.append(style.WARNING(f"{status.get('node')}: {low}"))

@@ -20,6 +20,7 @@ from raftcore.types import Role
 from raftdjango.entries import member_name
 from raftdjango.node.bootstrap.driver import BootstrapDriver
 from raftdjango.node.health.faults import FaultHandler
+from raftdjango.node.health.long_entry import LongEntry
 from raftdjango.node.health.readiness import Readiness
 from raftdjango.node.health.sqlite_lock_holder import blocking_process
 from raftdjango.node.health.status import StatusReport
@@ -244,6 +245,8 @@ class Group:
             held_up=self._held_up,
             on_caught_up=self.locks.on_applied,
         )
+        applier = self.opened.applier
+        self._long_entry = LongEntry(self.state.name, lambda: applier.current, self.state.now)
         self._report = StatusReport(
             state=self.state,
             roster=self.roster,
@@ -255,6 +258,7 @@ class Group:
             verifier=self.verifier,
             locks=self.locks,
             held_up=self._held_up,
+            long_entry=self._long_entry,
             queues=self._queue_sizes,
         )
 
@@ -466,6 +470,7 @@ class Group:
             self._fail_node(self.roster.removed)
         if state.level >= COMPACTION_LEVEL:
             self.compaction.look()
+        self._long_entry.check()
         self.uploads.sweep(self.opened.applier.state.time_ms)
         self.snapshots.sweep()
         self.verifier.tick(state.cluster_time_ms())

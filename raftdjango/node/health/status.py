@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from raftcore import Status
     from raftcore.storage.wal import WriteAheadLog
     from raftdjango.node.bootstrap.decisions import Roster
+    from raftdjango.node.health.long_entry import LongEntry
     from raftdjango.node.health.readiness import Readiness
     from raftdjango.node.members.table import MemberRow
     from raftdjango.node.raft.compaction import LogCompactor
@@ -44,6 +45,7 @@ class StatusReport:
     locks: Locks
     held_up: Callable[[], str]
     """Names the process that keeps the applier waiting, or returns ""."""
+    long_entry: LongEntry
     queues: Callable[[], dict[str, int]]
 
     def facts(self) -> dict[str, Any]:
@@ -84,6 +86,7 @@ class StatusReport:
             "from_copy": state.is_from_copy,
             "suspect": self.verifier.is_suspect,
             "compared_index": self.verifier.equal_at or None,
+            "long_entry": self.long_entry.facts(),
             "queues": self.queues(),
             "turns": self.locks.keeper.status(),
             "write_lock_holder": self.held_up() or None,

@@ -1,0 +1,83 @@
+"""Notices when the applier has been busy with one entry for long, and says which entry that is."""
+
+from __future__ import annotations
+
+import logging
+from itertools import islice, pairwise
+from typing import TYPE_CHECKING, Any
+
+from raftdjango.entries import Statement, WriteSet
+from raftdjango.sql.tokenizer import tokenize
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftdjango.entries import Command
+
+logger = logging.getLogger("raftdjango.node")
+
+LONG_S = 3.0
+TOKENS_MAX = 10_000
+"""The event loop reads no more than so many tokens of an entry's SQL for the names of its tables."""
+_BEFORE_TABLE = frozenset({"TABLE", "INTO", "FROM", "UPDATE", "ON", "EXISTS"})
+
+
+class LongEntry:
+    """Samples the applier's progress on the event loop, which costs the applier nothing."""
+
+    def __init__(
+        self,
+        group: str,
+        current: Callable[[], tuple[int, Command | None] | None],
+        now: Callable[[], float],
+    ) -> None:
+        """`current` returns the index and command that the applier is working on, if any."""
+        self._group = group
+        self._current = current
+        self._now = now
+        self._index = 0
+        self._since = 0.0
+        self._tables: list[str] | None = None
+        """The tables of the entry at `_index`, once that has taken long."""
+
+    def check(self) -> None:
+        """Look at the applier, and log once when an entry becomes long and once when it is over."""
+        index, command = self._current() or (0, None)
+        if index != self._index:
+            if self._tables is not None:
+                logger.info("Group %s has ended its work on entry %d", self._group, self._index)
+            self._index, self._since, self._tables = index, self._now(), None
+        elif index and self._tables is None and self._now() - self._since >= LONG_S:
+            self._tables = tables_of(command)
+            logger.info(
+                "Group %s is still applying entry %d (tables: %s); later writes wait for it",
+                self._group,
+                index,
+                ", ".join(self._tables) or "unknown",
+            )
+
+    def facts(self) -> dict[str, Any] | None:
+        """Return the status of the entry that is taking long, or None if none is."""
+        if self._tables is None:
+            return None
+        seconds = round(self._now() - self._since)
+        return {"index": self._index, "seconds": seconds, "tables": self._tables}
+
+
+def tables_of(command: Command | None) -> list[str]:
+    """Return the tables that an entry names, for people. Values are never among them."""
+    if command is None or not isinstance(command.body, WriteSet):
+        return []
+    operations = command.body.operations
+    names = {each.table.name for each in operations if not isinstance(each, Statement)}
+    return sorted(
+        names.union(_quoted_tables(each.sql for each in operations if isinstance(each, Statement)))
+    )
+
+
+def _quoted_tables(statements: Iterator[str]) -> Iterator[str]:
+    """Yield the quoted names that stand where Django's SQL has tables."""
+    tokens = islice((token for sql in statements for token in tokenize(sql)), TOKENS_MAX)
+    for before, token in pairwise(tokens):
+        if before.symbol in _BEFORE_TABLE and token.text.startswith('"'):
+            yield token.unquoted

@@ -20,11 +20,14 @@ import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from textwrap import shorten
 
 ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "artifacts/logs"
 PROCESSORS = os.cpu_count() or 1
 UNTIMED_FOLDERS = [
+    "tests/applier",
+    "tests/core",
     "tests/entries",
     "tests/fuzz",
     "tests/linearizability",
@@ -37,6 +40,14 @@ UNTIMED_FOLDERS = [
     "tests/storage",
 ]
 """The tests in these folders only compute, so they pass however slowly they run."""
+TIMED_FILES = {
+    "tests/applier/test_environment_faults.py",
+    "tests/applier/test_restoring.py",
+    "tests/applier/test_staging.py",
+    "tests/core/test_guide.py",
+    "tests/core/test_purity.py",
+}
+"""The exceptions in these folders, which have threads or processes."""
 NEWER_VENV = ".venv-newer"
 
 Lane = dict[str, str]
@@ -61,7 +72,9 @@ def plan(*, check: bool, newer: str | None) -> Plan:
     """Return the stages; `newer` is the path of a second Python to test with the newest Django."""
     python = f"{shlex.quote(sys.executable)} -m"
     pytest = "pytest --durations=15"
-    others = " ".join(f"--ignore={folder}" for folder in UNTIMED_FOLDERS)
+    files = [path for folder in UNTIMED_FOLDERS for path in (ROOT / folder).rglob("test_*.py")]
+    untimed = sorted({str(path.relative_to(ROOT)) for path in files} - TIMED_FILES)
+    others = " ".join(f"--ignore={file}" for file in untimed)
     # Twice the processors, since many of these tests wait for timers and disks.
     in_process = f"{pytest} -n {2 * PROCESSORS} -m 'not cluster and not browser'"
     unverified = "backends basic bulk_create get_or_create transactions update"
@@ -69,7 +82,7 @@ def plan(*, check: bool, newer: str | None) -> Plan:
         preparation={"downloads": f"{python} tests.downloads"},
         untimed={
             **({"check": "make check"} if check else {}),
-            "pytest-untimed": f"{python} {pytest} -n {PROCESSORS} {' '.join(UNTIMED_FOLDERS)}",
+            "pytest-untimed": f"{python} {pytest} -n {PROCESSORS} {' '.join(untimed)}",
             "django-untimed": f"{python} tests.django_suite untimed",
         },
         clusters={
@@ -149,7 +162,7 @@ class Run:
             code = await _execute(["nice", "-n", str(niceness), *shlex.split(command)], log)
             verdict = f"FAILED with exit code {code}" if code else "passed"
             seconds = self.seconds() - began
-            print(f"\n== {name} {verdict} after {seconds} s\n$ {command}")
+            print(f"\n== {name} {verdict} after {seconds} s\n$ {shorten(command, 300)}")
             print(log.read_text(errors="replace"), flush=True)
             priority = "low" if niceness else ""
             self.summary.append(f"{name:24}{began:>8}{seconds:>9}  {priority:10}{verdict}")

@@ -5,6 +5,7 @@ log.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -28,6 +29,7 @@ from raftdjango.entries import (
     row_digest,
 )
 from raftdjango.sql.schema import fold_case
+from raftdjango.testing.applier import verify_digest
 from tests.applier.replica import Replica, sql
 
 if TYPE_CHECKING:
@@ -259,6 +261,8 @@ def test_an_entry_with_queries_is_not_light(node, names):
 
 
 def test_a_fault_in_the_middle_leaves_nothing_to_remember(node):
+    node.applier = Applier(node.connection, after_write_set=partial(verify_digest, node.connection))
+    node.applier.prepare()
     start = last_changes(node)
     write = node.command(Insert(P, (3, "c")))
     wrong = node.command(Insert(P, (4, "d")), expected_digest=bytes(16))

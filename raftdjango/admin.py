@@ -66,7 +66,7 @@ CONFIRMATIONS = {
         "will be lost, and writes on that machine fail until the copy is there."
     ),
 }
-"""The question that the user has to confirm first, by verb that cannot be undone."""
+"""For each action that cannot be undone, the question that the user has to confirm first."""
 
 
 @admin.register(Cluster)

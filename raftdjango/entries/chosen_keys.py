@@ -15,7 +15,10 @@ _TABLE = Table(ALLOCATOR, ("table_name", "next_key"), (0, 1))
 
 
 NO_KEYS_LEFT = "has no keys left"
-"""The end of the verdict's message when a table has run out of keys. Nodes store that message."""
+"""How a verdict's message ends when a table has run out of keys.
+
+It must not be reworded: nodes store the message, and `with_remedy` looks for this ending.
+"""
 
 
 def with_remedy(message: str) -> str:

@@ -1,4 +1,7 @@
-"""`raftctl resync`: replaces this machine's database by a copy of another member's."""
+"""`raftctl resync`: replaces this machine's database by a copy of another member's.
+
+With `AUTO_RESYNC` the raftnode does that by itself: see `node/verify/compare.py`.
+"""
 
 from __future__ import annotations
 

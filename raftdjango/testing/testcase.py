@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier import LogEntry
 from raftdjango.backends.sqlite3 import transaction
-from raftdjango.backends.sqlite3.freshness import Freshness
+from raftdjango.backends.sqlite3.fresh_reads import Freshness
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.verdicts import raise_verdict
 from raftdjango.backends.sqlite3.writes import execute_write

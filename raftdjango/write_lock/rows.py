@@ -1,7 +1,8 @@
 """The leader's table of row locks. It knows nothing of clocks, nodes or messages.
 
 A request waits for every transaction that holds one of its rows or asked for one earlier. The table
-refuses a request that would cause a deadlock, so some transaction can always proceed.
+refuses a request that would cause a deadlock, so some transaction can always proceed. `leader.py`
+ends the locks that outlast the time in `limits.py`.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.db import connection, transaction
 
-from raftdjango.backends.sqlite3 import freshness
+from raftdjango.backends.sqlite3 import fresh_reads
 from raftdjango.consistency import at_least, bounded, linearizable
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import transaction_mode
@@ -22,7 +22,7 @@ committed = pytest.mark.django_db(transaction=True)
 def rebuilt(node: Node, clock: Clock) -> Node:
     """This process knew the database when it had come further: now it is made anew from the log."""
     proven = clock.now, applied_index() + 1
-    freshness._proven[str(connection.settings_dict["NAME"])] = proven
+    fresh_reads._proven[str(connection.settings_dict["NAME"])] = proven
     connection.close()
     return node
 
@@ -53,7 +53,7 @@ def test_a_bound_inside_an_open_block_asks_again_after_the_file_was_lost(rebuilt
 @committed
 def test_one_that_has_come_so_far_again_does(node: Node, clock: Clock) -> None:
     proven = clock.now, applied_index()
-    freshness._proven[str(connection.settings_dict["NAME"])] = proven
+    fresh_reads._proven[str(connection.settings_dict["NAME"])] = proven
     connection.close()
     with bounded(30):
         assert balance() == 0
@@ -68,7 +68,7 @@ def test_a_connection_to_a_file_that_is_gone_says_so(
 ) -> None:
     assert balance() == 0
     with monkeypatch.context() as patch:
-        patch.setattr(freshness, "_identity", lambda path: (0, 0))
+        patch.setattr(fresh_reads, "_identity", lambda path: (0, 0))
         with linearizable(), pytest.raises(ClusterUnavailable, match="removed or replaced"):
             balance()
     connection.close_if_unusable_or_obsolete()
@@ -86,7 +86,7 @@ def test_a_lasting_connection_to_a_replaced_file_is_closed_between_requests(
     connection.close_if_unusable_or_obsolete()
     assert connection.connection is not None
     with monkeypatch.context() as patch:
-        patch.setattr(freshness, "_identity", lambda path: (0, 0))
+        patch.setattr(fresh_reads, "_identity", lambda path: (0, 0))
         connection.close_if_unusable_or_obsolete()
     assert connection.connection is None
 

@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3.freshness import note_fresh
+from raftdjango.backends.sqlite3.fresh_reads import note_fresh
 from raftdjango.client import proposal_ids
 from raftdjango.client.own_writes import note_commit, note_write, proposing
 from raftdjango.conf import get_settings

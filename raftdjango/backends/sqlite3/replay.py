@@ -90,7 +90,12 @@ def _repeat(
     *,
     is_newer: bool,
 ) -> TransactionConflict | None:
-    """Execute one statement again. `is_newer` says whether others have written after `seen`."""
+    """Execute one statement again, and return a conflict if the project's code would notice a
+    change.
+
+    `seen` is the log index of the transaction's old snapshot, or -1 after a change of the schema.
+    `is_newer` says whether others have written since.
+    """
     with closing(local.connection.cursor(ComparingCursor)) as cursor:
         again = UserStatement(
             cursor, step.sql, step.params, many=step.many, as_statement=step.as_statement

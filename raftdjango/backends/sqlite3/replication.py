@@ -12,7 +12,7 @@ from django.db import connections
 
 from raftdjango.backends.sqlite3.capture.triggers import Capture
 from raftdjango.backends.sqlite3.django_state import DjangoState
-from raftdjango.backends.sqlite3.freshness import Freshness
+from raftdjango.backends.sqlite3.fresh_reads import Freshness
 from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.backends.sqlite3.transaction import Transaction

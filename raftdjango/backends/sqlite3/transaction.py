@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.django_state import DjangoState
-    from raftdjango.backends.sqlite3.freshness import Freshness
+    from raftdjango.backends.sqlite3.fresh_reads import Freshness
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.backends.sqlite3.write_lock import LockHold, WriteLock
@@ -702,8 +702,10 @@ class Transaction:
             raise copy.copy(self.aborted) from self.aborted.__cause__
 
     def forget(self, *, in_child: bool = False) -> None:
-        """Drop the transaction of a connection that is being closed, or that a child
-        has inherited."""
+        """Reset the transaction's state without executing any SQL.
+
+        The connection is being closed or, with `in_child`, was inherited by a forked process.
+        """
         if in_child:
             self._mutex = threading.RLock()
             self.lock.forget()

@@ -12,9 +12,8 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftcore.errors import InvariantViolation
-from raftcore.storage.wal import SEGMENT_BYTES
 from raftdjango.applier.restoring import FileMissing
-from raftdjango.node.health.free_space import is_full, shortage
+from raftdjango.node.health.free_space import is_full, needed_to_resume, shortage
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 
 if TYPE_CHECKING:
@@ -56,9 +55,7 @@ class FaultHandler:
         self._database_dir = database.resolve().parent
         self.folders = (self._data_dir, self._database_dir)
         """The folders that the group writes to."""
-        self._needed_bytes = SEGMENT_BYTES + 2 * command_bytes_max
-        """The free space needed after a full disk: for the next segment of the log, and for the
-        largest entry both in the log and in the database."""
+        self._needed_bytes = needed_to_resume(command_bytes_max)
         self._refuse_requests = refuse_requests
         self._hand_over = hand_over
         self._stop_core = stop_core

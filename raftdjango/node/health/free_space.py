@@ -1,7 +1,7 @@
 """Measures free disk space, and recognizes the errors that a full disk causes.
 
 A full disk is not a broken disk, so the raftnode keeps running. When it reopens the group, it reads
-again whatever the failed write has left. `faults.py` decides when there is enough space for that.
+again whatever the failed write has left.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import sqlite3
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
+from raftcore.storage.wal import SEGMENT_BYTES
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
@@ -21,6 +23,14 @@ FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 LOW_BYTES, LOW_FRACTION = 1 << 30, 0.1
 """A disk is nearly full when its free space is below both of these."""
 TRIAL_BYTES = 1 << 20
+
+
+def needed_to_resume(command_bytes_max: int) -> int:
+    """Return the free bytes that a node needs before it goes on after a full disk.
+
+    These hold the log's next segment, and the largest entry both in the log and in the database.
+    """
+    return SEGMENT_BYTES + 2 * command_bytes_max
 
 
 def shortage(folders: Iterable[Path], size: int = LOW_BYTES, fraction: float = LOW_FRACTION) -> str:

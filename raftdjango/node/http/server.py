@@ -289,7 +289,10 @@ async def _linger(reader: StreamReader, writer: StreamWriter) -> None:
 
 
 def bind(host: str, port: int, *, secret: str) -> socket.socket:
-    """Return a bound socket, or raise `StartRefused` with advice."""
+    """Return a bound socket, or raise `StartRefused` with advice.
+
+    Without a `secret`, only a loopback address is allowed.
+    """
     if not secret and not is_loopback(host):
         raise StartRefused(
             f"Without RAFTDJANGO['SECRET'] a raftnode binds only to loopback, and {host!r} is not. "

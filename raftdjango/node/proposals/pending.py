@@ -257,7 +257,10 @@ class Proposals:
         self._by_index[index] = proposal_id
 
     def on_refused(self, proposal_id: bytes, *, too_large: bool = False) -> None:
-        """Schedule a retry of a proposal that was not appended, or settle it if it is too large."""
+        """Schedule a retry of a proposal that is not known to be in the log.
+
+        It was refused, or its delivery is uncertain. If it is `too_large`, fail it instead.
+        """
         waiting = self._waiting.get(proposal_id)
         if waiting is None or waiting.index:
             return

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 SCHEME = "Raft"
 VERSION = "1"
-REQUEST_HEADER = "Authorization"
 RESPONSE_HEADER = "Authentication-Info"
 WINDOW = 4096
 """By how many later requests a request may be overtaken. A peer has far fewer in flight."""

@@ -18,6 +18,7 @@ from raftdjango.entries import (
     MemberRole,
     MigrationLock,
     RaiseLevel,
+    Reject,
     Stage,
     Unstage,
     Verdict,
@@ -45,6 +46,13 @@ def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: in
             staging.stage(cursor, body, time_ms)
         case Unstage():
             staging.unstage(cursor, body)
+        case _:
+            _execute_cluster_command(cursor, body)
+    return Verdict(VerdictKind.APPLIED)
+
+
+def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
+    match body:
         case FormCluster():
             _form_cluster(cursor, body)
         case BindIncarnation():
@@ -53,9 +61,12 @@ def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: in
             raise_level(cursor, body)
         case ChangeMember():
             _change_member(cursor, body)
+        case Reject():
+            # A lost member may have applied the rejected entry, so it must never come back.
+            for member in body.lost:
+                _change_member(cursor, ChangeMember(member, role=MemberRole.LEAVING))
         case _ if not isinstance(body, Barrier | HandOver | Compare):
             raise TypeError(f"{type(body).__name__} is no command.")
-    return Verdict(VerdictKind.APPLIED)
 
 
 def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:

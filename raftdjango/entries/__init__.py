@@ -15,6 +15,7 @@ from raftdjango.entries.codec import (
 from raftdjango.entries.commands import (
     LEVEL,
     MEMBERS_LEVEL,
+    REJECT_LEVEL,
     RESTORE_LEVEL,
     WHERE_LEVEL,
     Barrier,
@@ -40,6 +41,7 @@ from raftdjango.entries.commands import (
     Query,
     RaiseLevel,
     Reads,
+    Reject,
     Restore,
     Stage,
     Statement,
@@ -61,6 +63,7 @@ from raftdjango.sql.values import Row, Value
 __all__ = [
     "LEVEL",
     "MEMBERS_LEVEL",
+    "REJECT_LEVEL",
     "RESTORE_LEVEL",
     "WHERE_LEVEL",
     "Barrier",
@@ -88,6 +91,7 @@ __all__ = [
     "Query",
     "RaiseLevel",
     "Reads",
+    "Reject",
     "Restore",
     "Row",
     "Stage",

@@ -32,6 +32,7 @@ from raftdjango.entries.commands import (
     MigrationLock,
     Operation,
     RaiseLevel,
+    Reject,
     Restore,
     Stage,
     Table,
@@ -192,6 +193,8 @@ def _encode_cluster_command(body: Body, message: pb.Command) -> None:
         message.restore.digest = body.digest
     elif isinstance(body, Compare):
         message.compare.SetInParent()
+    elif isinstance(body, Reject):
+        message.reject.CopyFrom(pb.Reject(index=body.index, reason=body.reason, lost=body.lost))
 
 
 _BODIES_WITHOUT_FIELDS: dict[str | None, type[Barrier | Compare]] = {
@@ -240,13 +243,7 @@ def _decode_cluster_command(kind: str | None, message: pb.Command) -> Body:
         bind = message.bind_incarnation
         return BindIncarnation(bind.node_id, bind.incarnation)
     if kind == "raise_level":
-        level = message.raise_level.level
-        if level > LEVEL:
-            raise MalformedCommand(
-                f"The cluster is of level {level} from here on, and this version of raftdjango "
-                f"knows level {LEVEL}. Upgrade this node."
-            )
-        return RaiseLevel(level)
+        return _decode_raise_level(message.raise_level.level)
     if kind == "change_member":
         change = message.change_member
         if not change.node_id or change.role > max(MemberRole):
@@ -259,7 +256,18 @@ def _decode_cluster_command(kind: str | None, message: pb.Command) -> Body:
         if len(message.restore.digest) != FILE_DIGEST_BYTES:
             raise MalformedCommand("A restore names no file.")
         return Restore(message.restore.digest)
+    if kind == "reject":
+        return Reject(message.reject.index, message.reject.reason, tuple(message.reject.lost))
     raise MalformedCommand("The command has no body that this version of raftdjango knows.")
+
+
+def _decode_raise_level(level: int) -> RaiseLevel:
+    if level > LEVEL:
+        raise MalformedCommand(
+            f"The cluster is of level {level} from here on, and this version of raftdjango "
+            f"knows level {LEVEL}. Upgrade this node."
+        )
+    return RaiseLevel(level)
 
 
 @lru_cache(maxsize=1024)

@@ -12,7 +12,7 @@ from enum import IntEnum
 from raftdjango.entries.immutable import immutable
 from raftdjango.sql.values import Row, Value
 
-LEVEL = 7
+LEVEL = 8
 """The highest cluster level that this release knows. docs/internals/formats.md lists the levels."""
 MEMBERS_LEVEL = 3
 """The level that adds `ChangeMember`, `HandOver` and the column `role` of the member table."""
@@ -34,6 +34,9 @@ EXACT_LEVEL = 7
 
 They are the letter case of names, and triggers that ignore or replace rows.
 """
+
+REJECT_LEVEL = 8
+"""The level that adds `Reject`, and from which a limit of one build of SQLite is no verdict."""
 
 
 @immutable
@@ -360,6 +363,20 @@ class Compare:
     """Make every node compare its database, as of this entry, with those of the other nodes."""
 
 
+@immutable
+class Reject:
+    """Reject the earlier entry at `index`, which all members have promised not to apply.
+
+    Nodes read this command ahead of their appliers: see `node/stuck/`.
+    """
+
+    index: int
+    reason: str
+    """The message of that entry's verdict."""
+    lost: tuple[str, ...] = ()
+    """The members that made no promise because an operator declared them lost. They are removed."""
+
+
 Body = (
     WriteSet
     | Stage
@@ -374,6 +391,7 @@ Body = (
     | HandOver
     | Restore
     | Compare
+    | Reject
 )
 
 

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Command(_message.Message):
-    __slots__ = ("proposal_id", "expires_at_ms", "write_set", "key_lease", "barrier", "form_cluster", "bind_incarnation", "migration_lock", "raise_level", "change_member", "hand_over", "restore", "compare", "stage", "unstage")
+    __slots__ = ("proposal_id", "expires_at_ms", "write_set", "key_lease", "barrier", "form_cluster", "bind_incarnation", "migration_lock", "raise_level", "change_member", "hand_over", "restore", "compare", "stage", "unstage", "reject")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
     WRITE_SET_FIELD_NUMBER: _ClassVar[int]
@@ -24,6 +24,7 @@ class Command(_message.Message):
     COMPARE_FIELD_NUMBER: _ClassVar[int]
     STAGE_FIELD_NUMBER: _ClassVar[int]
     UNSTAGE_FIELD_NUMBER: _ClassVar[int]
+    REJECT_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     expires_at_ms: int
     write_set: WriteSet
@@ -39,7 +40,8 @@ class Command(_message.Message):
     compare: Compare
     stage: Stage
     unstage: Unstage
-    def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_level: _Optional[_Union[RaiseLevel, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ..., stage: _Optional[_Union[Stage, _Mapping]] = ..., unstage: _Optional[_Union[Unstage, _Mapping]] = ...) -> None: ...
+    reject: Reject
+    def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_level: _Optional[_Union[RaiseLevel, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ..., stage: _Optional[_Union[Stage, _Mapping]] = ..., unstage: _Optional[_Union[Unstage, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ...) -> None: ...
 
 class WriteSet(_message.Message):
     __slots__ = ("schema_version", "foreign_keys_off", "tables", "operations", "expected_digest", "reads", "fence")
@@ -273,6 +275,16 @@ class Restore(_message.Message):
 class Compare(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class Reject(_message.Message):
+    __slots__ = ("index", "reason", "lost")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    reason: str
+    lost: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, index: _Optional[int] = ..., reason: _Optional[str] = ..., lost: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Verdict(_message.Message):
     __slots__ = ("kind", "table", "key", "message", "row_count", "rows", "first_key", "granted")

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Batch(_message.Message):
-    __slots__ = ("raft", "forwards", "answers", "fragment", "bootstrap_nodes", "facts", "payload_lengths", "newer_raft", "locks", "copy", "join", "identity", "members")
+    __slots__ = ("raft", "forwards", "answers", "fragment", "bootstrap_nodes", "facts", "payload_lengths", "newer_raft", "locks", "copy", "join", "identity", "members", "stuck")
     RAFT_FIELD_NUMBER: _ClassVar[int]
     FORWARDS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_FIELD_NUMBER: _ClassVar[int]
@@ -22,6 +22,7 @@ class Batch(_message.Message):
     JOIN_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    STUCK_FIELD_NUMBER: _ClassVar[int]
     raft: _containers.RepeatedScalarFieldContainer[bytes]
     forwards: _containers.RepeatedCompositeFieldContainer[Forward]
     answers: _containers.RepeatedCompositeFieldContainer[ForwardAnswer]
@@ -35,7 +36,8 @@ class Batch(_message.Message):
     join: Join
     identity: NodeIdentity
     members: Members
-    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ...) -> None: ...
+    stuck: _containers.RepeatedCompositeFieldContainer[StuckEntry]
+    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., stuck: _Optional[_Iterable[_Union[StuckEntry, _Mapping]]] = ...) -> None: ...
 
 class Members(_message.Message):
     __slots__ = ("index", "rows")
@@ -177,7 +179,7 @@ class LockMessage(_message.Message):
     def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CopyPart(_message.Message):
-    __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync")
+    __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync", "reject")
     NAME_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -189,6 +191,7 @@ class CopyPart(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     RESYNC_FIELD_NUMBER: _ClassVar[int]
+    REJECT_FIELD_NUMBER: _ClassVar[int]
     name: bytes
     offset: int
     size: int
@@ -200,7 +203,36 @@ class CopyPart(_message.Message):
     until_ms: int
     compared: int
     resync: bool
-    def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., refusal: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ...) -> None: ...
+    reject: StuckEntry
+    def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., refusal: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ..., reject: _Optional[_Union[StuckEntry, _Mapping]] = ...) -> None: ...
+
+class StuckEntry(_message.Message):
+    __slots__ = ("index", "progress", "is_first_attempt", "promised_until_ms", "lost", "reason", "is_answer")
+    class Progress(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        BEHIND: _ClassVar[StuckEntry.Progress]
+        APPLYING: _ClassVar[StuckEntry.Progress]
+        FAILED: _ClassVar[StuckEntry.Progress]
+        APPLIED: _ClassVar[StuckEntry.Progress]
+    BEHIND: StuckEntry.Progress
+    APPLYING: StuckEntry.Progress
+    FAILED: StuckEntry.Progress
+    APPLIED: StuckEntry.Progress
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    PROMISED_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    IS_ANSWER_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    progress: StuckEntry.Progress
+    is_first_attempt: bool
+    promised_until_ms: int
+    lost: _containers.RepeatedScalarFieldContainer[str]
+    reason: str
+    is_answer: bool
+    def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_answer: bool = ...) -> None: ...
 
 class MemberFacts(_message.Message):
     __slots__ = ("term", "last_index", "members", "level", "held", "url", "write_lock")

@@ -50,7 +50,7 @@ def size_of(item: PeerItem) -> int:
         return ITEM_BYTES + ITEM_BYTES * len(item.entries) + data_bytes(item.entries)
     if isinstance(item, Forward):
         return ITEM_BYTES + len(item.command)
-    if isinstance(item, (pb.MemberFacts, pb.LockMessage)):
+    if isinstance(item, (pb.MemberFacts, pb.LockMessage, pb.StuckEntry)):
         return ITEM_BYTES + item.ByteSize()
     return ITEM_BYTES
 
@@ -65,6 +65,8 @@ def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.
             batch.answers.append(item)
         elif isinstance(item, pb.LockMessage):
             batch.locks.append(item)
+        elif isinstance(item, pb.StuckEntry):
+            batch.stuck.append(item)
         elif isinstance(item, pb.MemberFacts):
             batch.facts.CopyFrom(item)  # Later facts replace earlier ones.
         else:
@@ -90,7 +92,7 @@ def decode_batch(batch: pb.Batch) -> list[PeerItem]:
                 items += map(decode_message, value[:])
             case "forwards":
                 items += [Forward(each.proposal_id, each.command) for each in value[:]]
-            case "answers" | "locks":
+            case "answers" | "locks" | "stuck":
                 items += value[:]
             case "facts":
                 items.append(value)

@@ -99,3 +99,7 @@ class Malformed(RaftError):
 
 class InvariantViolation(RaftError):
     """A safety property does not hold. Stop the node: continuing could lose data."""
+
+
+class EntriesLost(InvariantViolation):
+    """The leader knows that this node has acknowledged entries which its log no longer has."""

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftcore.errors import InvariantViolation
+from raftcore.errors import EntriesLost, InvariantViolation
 from raftcore.state.membership import MembershipHistory
 from raftcore.state.terms import TermRuns
 from raftcore.state.writes import Writes
@@ -253,7 +253,7 @@ class RaftLog:
     def commit_to(self, index: int) -> None:
         """Raise the commit index to `index`, unless it is already higher."""
         if index > self.last_index:
-            raise InvariantViolation(
+            raise EntriesLost(
                 f"Told that {index} is committed, but this log ends at {self.last_index}: "
                 "this node has lost entries that it acknowledged. Its folder was wiped, or "
                 "restored from an older copy: bring the newer one back, or let the machine come "

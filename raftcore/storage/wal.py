@@ -150,6 +150,15 @@ class WriteAheadLog:
         with self._lock:
             return sum(segment.content_bytes for segment in self._segments.values())
 
+    @property
+    def position(self) -> tuple[int, int]:
+        """The segment and the offset up to which the log is durable. Only the writer may ask.
+
+        It never falls, not even in a crash, so a driver that notes it can tell a log that has lost
+        its end from a torn write.
+        """
+        return self._sequence, self._offset
+
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`, or 0 for index 0."""
         with self._lock:

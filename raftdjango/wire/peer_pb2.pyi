@@ -265,7 +265,7 @@ class MemberFact(_message.Message):
     def __init__(self, id: _Optional[str] = ..., match_index: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., copy_from: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("url", "observer", "if_expected", "index", "versions", "level")
+    __slots__ = ("url", "observer", "if_expected", "index", "versions", "level", "replaces")
     class VersionsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -279,13 +279,15 @@ class Join(_message.Message):
     INDEX_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_FIELD_NUMBER: _ClassVar[int]
     url: str
     observer: bool
     if_expected: bool
     index: int
     versions: _containers.ScalarMap[str, str]
     level: int
-    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., if_expected: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., level: _Optional[int] = ...) -> None: ...
+    replaces: bytes
+    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., if_expected: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., level: _Optional[int] = ..., replaces: _Optional[bytes] = ...) -> None: ...
 
 class Fragment(_message.Message):
     __slots__ = ("digest", "offset", "size", "data", "received")

@@ -22,6 +22,7 @@ from raftdjango.entries import (
     member_id,
     member_name,
 )
+from raftdjango.node.bootstrap.decisions import JOIN_AGAIN
 from raftdjango.node.members.versions import differences
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.loop import monotonic_ms
@@ -75,13 +76,18 @@ class MembershipChanges:
         # A machine that was admitted but missed the response counts as expected, too.
         if request.if_expected and not {me, member_id(name, b"")} & self._roster.rows.keys():
             settled(NodeRefusal(Reason.UNAVAILABLE, f"{name} is not expected"))
-        elif why := self._why_not_admitted(me, request.level or MEMBERS_LEVEL):
+        elif why := (
+            self._why_not_admitted(me, request.level or MEMBERS_LEVEL)
+            or self._why_no_successor(me, request.replaces)
+        ):
             settled(NodeRefusal(Reason.UNAVAILABLE, why))
         else:
             for difference in differences(name, request.versions):
                 logger.warning("%s", difference)
             # A machine that was admitted before and asks again keeps its role.
             role = MemberRole.OBSERVER if request.observer else MemberRole.UNCHANGED
+            if request.replaces:
+                role = self._roster.members[name].role
             change = ChangeMember(me, request.url.rstrip("/"), incarnation, role)
             self._proposals.submit_own(change, settled)
 
@@ -118,6 +124,22 @@ class MembershipChanges:
                 f"{name} is a member already and answers at {former.url}: stop it first, or give "
                 "this machine another NODE_ID"
             )
+        return ""
+
+    def _why_no_successor(self, joining: str, replaces: bytes) -> str:
+        """Return why a machine that has lost its log cannot follow its former self, or ""."""
+        if not replaces:
+            return ""
+        if not self._state.has_caught_up:
+            return "it has not heard from a leader since it started"
+        name = member_name(joining)
+        former = self._roster.members.get(name)
+        if (
+            former is None
+            or former.role is MemberRole.LEAVING
+            or (former.node_id != joining and former.incarnation not in {b"", replaces})
+        ):
+            return f"{name} was removed, or another machine has taken its place. {JOIN_AGAIN}"
         return ""
 
     def _is_heard(self, status: Status, member: MemberRow) -> bool:

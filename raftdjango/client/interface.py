@@ -56,12 +56,16 @@ class NodeClient(Protocol):
         *,
         timeout_s: float,
         may_send_back: bool = False,
+        patient: bool = False,
     ) -> Outcome:
         """Propose a command, and wait until this node has applied its entry.
 
         If the node restarts before the timeout, propose it again under the same id. Raise
         `ClusterUnavailable`, `CommitUncertain` or `TransactionTooLarge` on failure. With
         `may_send_back`, raise `LockedOut` if another transaction holds a lock that it needs.
+
+        A `patient` call also waits for as long as the node is applying committed entries. Its
+        timeout begins anew whenever the node says so.
         """
 
     def refresh(self, *, timeout_s: float) -> int:

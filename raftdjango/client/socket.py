@@ -116,6 +116,7 @@ class SocketClient:
         *,
         timeout_s: float,
         may_send_back: bool = False,
+        patient: bool = False,
     ) -> Outcome:
         """See `NodeClient.propose`."""
         if len(command) > self.transaction_bytes_max:
@@ -126,7 +127,7 @@ class SocketClient:
         request = worker_pb2.Request()
         propose = request.propose
         propose.proposal_id, propose.command = proposal_id, command
-        propose.may_send_back = may_send_back
+        propose.may_send_back, propose.patient = may_send_back, patient
         try:
             answer = self._request(request, timeout_s)
         except UnknownOutcome as unknown:
@@ -135,6 +136,10 @@ class SocketClient:
         outcome = answer.outcome
         verdict = decode_verdict(outcome.verdict)
         if verdict.kind is VerdictKind.EXPIRED:
+            if answer.cluster_time_ms > decode_command(command).expires_at_ms + OUTCOME_GRACE_MS:
+                # An earlier attempt may have been applied, and its outcome pruned since.
+                late = UnknownOutcome("the cluster no longer remembers what became of it.")
+                raise self._uncertain(proposal_id, command, late)
             raise ClusterUnavailable(
                 "Nothing was written: the cluster took the transaction only after its deadline."
             )
@@ -246,12 +251,18 @@ class SocketClient:
                 # The node answers an optional lock request promptly, even if it must wait.
                 answer_by = time.monotonic() if request.lock.optional else deadline
                 answer = self._ask(stream, request, answer_by + ANSWER_GRACE_S)
-                if answer.WhichOneof("body") != "refusal":
+                while (body := answer.WhichOneof("body")) == "applying":
+                    deadline, absence = time.monotonic() + timeout_s, None
+                    answer = self._note_time(stream.next_answer(deadline + ANSWER_GRACE_S))
+                if body != "refusal":
                     return answer
                 why = self._handle_refusal(answer.refusal, maybe_taken=maybe_taken)
             except ConnectionLost as lost:
                 self._disconnect()
                 maybe_taken = maybe_taken or sent
+                if maybe_taken and request is not None and request.propose.may_send_back:
+                    # It may be in the log, so the worker could not send it in another way.
+                    request.propose.may_send_back = False
                 why = str(lost)
             except LockedOut:
                 raise
@@ -301,7 +312,9 @@ class SocketClient:
     def _ask(
         self, stream: Stream, request: worker_pb2.Request, deadline: float
     ) -> worker_pb2.Answer:
-        answer = stream.ask(request, deadline)
+        return self._note_time(stream.ask(request, deadline))
+
+    def _note_time(self, answer: worker_pb2.Answer) -> worker_pb2.Answer:
         if time_ms := answer.cluster_time_ms:
             self._cluster_time_ms, self._time_may_lag = time_ms, answer.time_may_lag
             self._cluster_time_at = time.monotonic()

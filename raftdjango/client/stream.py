@@ -81,6 +81,10 @@ class Stream:
         except OSError as error:
             # The node may have sent a refusal before it closed, which says more than this error.
             return self._parting_answer(error)
+        return self.next_answer(deadline)
+
+    def next_answer(self, deadline: float) -> worker_pb2.Answer:
+        """Wait for the next answer to the last request."""
         while True:
             answer = self._receive(deadline)
             if answer.sequence in (self._sequence, 0):

@@ -11,7 +11,7 @@ import threading
 import time
 from contextlib import contextmanager
 from copy import copy
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
@@ -19,7 +19,12 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.verdicts import MIGRATION_LOCK_LOST, raise_verdict
 from raftdjango.conf import get_settings
 from raftdjango.entries import LEVEL, MigrationLock
-from raftdjango.exceptions import CommitUncertain, MigrationLockLost, ReplicationError
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    MigrationLockLost,
+    ReplicationError,
+)
 from raftdjango.models import Lock
 
 if TYPE_CHECKING:
@@ -32,6 +37,12 @@ logger = logging.getLogger("raftdjango.migrations")
 LEASE_MS = 30 * 1000
 """The lock ends so long after the last renewal, in case its holder has died."""
 RENEW_S = 10.0
+ANSWER_S = 5.0
+"""How long a request for the lock waits for its verdict.
+
+A migration keeps the applier from giving any, for minutes. Renewals must reach the log meanwhile,
+where their order decides.
+"""
 POLL_S = 0.5
 SECRET_BYTES = 16
 
@@ -51,23 +62,23 @@ class MigrationLease:
         self.lost = False
         """Whether another command has had the lock since this one took it. That is final."""
 
-    def take(self, *, renew: bool = False) -> bool:
+    def take(self, *, renew: bool = False, patient: bool = False) -> bool:
         """Take or renew the lock. Return False if another command has it, or had it meanwhile."""
         until_ms = self.replication.client.cluster_time_ms() + LEASE_MS
-        return self._propose(MigrationLock(self.holder, until_ms, renew=renew))
+        return self._propose(MigrationLock(self.holder, until_ms, renew=renew), patient=patient)
 
-    def renew(self) -> None:
+    def renew(self, *, patient: bool = True) -> None:
         """Extend the lease, or raise `MigrationLockLost`."""
-        self.lost = self.lost or not self.take(renew=True)
+        self.lost = self.lost or not self.take(renew=True, patient=patient)
         if self.lost:
             raise MigrationLockLost(MIGRATION_LOCK_LOST)
 
     def release(self) -> None:
         """Give the lock back."""
-        self._propose(MigrationLock(self.holder, 0, release=True))
+        self._propose(MigrationLock(self.holder, 0, release=True), patient=False)
 
-    def _propose(self, body: MigrationLock) -> bool:
-        outcome = self.replication.proposer.propose(body)
+    def _propose(self, body: MigrationLock, *, patient: bool) -> bool:
+        outcome = self.replication.proposer.propose(body, timeout_s=None if patient else ANSWER_S)
         raise_verdict(outcome)
         return outcome.verdict.granted
 
@@ -113,8 +124,19 @@ def _take(lock: MigrationLease) -> bool:
     try:
         return lock.take()
     except CommitUncertain:
-        # A migration on this machine keeps the applier waiting. Asking again is harmless.
-        return False
+        return False  # A migration keeps the applier busy or waiting. Asking again is harmless.
+    except ClusterUnavailable:
+        if long_entry(lock.replication) is None:
+            raise
+        return False  # A restarted raftnode takes no writes until it has applied the migration.
+
+
+def long_entry(replication: Replication) -> dict[str, Any] | None:
+    """Return the status of the entry that this machine has long been applying, if there is one."""
+    try:
+        return replication.client.status(timeout_s=POLL_S).get("long_entry")
+    except ClusterUnavailable:
+        return None
 
 
 def present_holder(replication: Replication) -> str:
@@ -143,7 +165,7 @@ def _kept(lock: MigrationLease) -> Iterator[None]:
         try:
             while not (lock.lost or ended.wait(RENEW_S)):
                 try:
-                    own.renew()
+                    own.renew(patient=False)
                 except MigrationLockLost as error:
                     lock.lost = True
                     logger.error("%s", error)

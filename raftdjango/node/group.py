@@ -286,6 +286,7 @@ class Group:
             leases=Leases(self.proposals, cluster_time_ms=state.cluster_time_ms),
             winners=self.applier.winners,
             status=self.status,
+            has_long_entry=lambda: self._long_entry.facts() is not None,
         )
         self.worker_socket = WorkerSocket(
             settings.socket_path(state.name),

@@ -163,6 +163,7 @@ class InProcessClient:
         *,
         timeout_s: float,
         may_send_back: bool = False,
+        patient: bool = False,
     ) -> Outcome:
         """Apply the command as soon as no other thread's lock is in the way, or inject a fault."""
         cluster = self.cluster

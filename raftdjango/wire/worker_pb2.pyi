@@ -44,14 +44,16 @@ class Hello(_message.Message):
     def __init__(self, version: _Optional[int] = ..., group: _Optional[str] = ..., database: _Optional[str] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
 
 class Propose(_message.Message):
-    __slots__ = ("proposal_id", "command", "may_send_back")
+    __slots__ = ("proposal_id", "command", "may_send_back", "patient")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
     MAY_SEND_BACK_FIELD_NUMBER: _ClassVar[int]
+    PATIENT_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     command: bytes
     may_send_back: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., may_send_back: bool = ...) -> None: ...
+    patient: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., may_send_back: bool = ..., patient: bool = ...) -> None: ...
 
 class Refresh(_message.Message):
     __slots__ = ("by_entry",)
@@ -114,7 +116,7 @@ class KeepLock(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ...) -> None: ...
 
 class Answer(_message.Message):
-    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "keys", "status", "refusal", "lock_state", "level", "time_may_lag")
+    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "keys", "status", "refusal", "lock_state", "applying", "level", "time_may_lag")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -124,6 +126,7 @@ class Answer(_message.Message):
     STATUS_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     LOCK_STATE_FIELD_NUMBER: _ClassVar[int]
+    APPLYING_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     TIME_MAY_LAG_FIELD_NUMBER: _ClassVar[int]
     sequence: int
@@ -135,9 +138,10 @@ class Answer(_message.Message):
     status: Status
     refusal: Refusal
     lock_state: LockState
+    applying: Applying
     level: int
     time_may_lag: bool
-    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., keys: _Optional[_Union[Keys, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., keys: _Optional[_Union[Keys, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "node_id", "transaction_bytes_max")
@@ -158,6 +162,10 @@ class Outcome(_message.Message):
     log_index: int
     winner_index: int
     def __init__(self, verdict: _Optional[bytes] = ..., log_index: _Optional[int] = ..., winner_index: _Optional[int] = ...) -> None: ...
+
+class Applying(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class Refreshed(_message.Message):
     __slots__ = ("applied_index",)

@@ -37,6 +37,8 @@ class Proposer:
         """How many write-sets of this connection have been applied."""
         self.fence = b""
         """The holder of the migration lock while this connection migrates. Write-sets name it."""
+        self.is_proposing = False
+        """Whether the connection is waiting for a verdict. Any thread may read this."""
 
     @property
     def client(self) -> NodeClient:
@@ -55,19 +57,33 @@ class Proposer:
         self._client = None
 
     def propose(
-        self, body: Body, proposal_id: bytes = b"", *, may_send_back: bool = False
+        self,
+        body: Body,
+        proposal_id: bytes = b"",
+        *,
+        may_send_back: bool = False,
+        timeout_s: float | None = None,
     ) -> Outcome:
         """Propose a command, and wait until this machine has applied it.
 
         With `may_send_back` this raises `LockedOut` if another transaction's lock is in the way.
+        Without `timeout_s` it waits for as long as the local applier works towards the entry.
         """
         proposal_id = proposal_id or proposal_ids.next()
         command = self.encode(body, proposal_id)
-        asked_at, timeout_s = time.monotonic(), get_settings().commit_timeout_s
+        asked_at = time.monotonic()
         with proposing(proposal_id):
-            outcome = self.client.propose(
-                proposal_id, command, timeout_s=timeout_s, may_send_back=may_send_back
-            )
+            self.is_proposing = True
+            try:
+                outcome = self.client.propose(
+                    proposal_id,
+                    command,
+                    timeout_s=timeout_s or get_settings().commit_timeout_s,
+                    may_send_back=may_send_back,
+                    patient=timeout_s is None,
+                )
+            finally:
+                self.is_proposing = False
             if is_applied := outcome.verdict.kind is VerdictKind.APPLIED:
                 note_commit()
         if isinstance(body, WriteSet):

@@ -5,6 +5,9 @@ Its id makes the applier write it only once, so retrying too often costs little.
 deadline, however, must be exact: UNAVAILABLE only if the proposal was never handed to a core or a
 transport, else UNCERTAIN.
 
+A large migration can keep the applier busy for minutes. A *patient* proposal therefore outlasts its
+deadline until this node has applied the entries that were committed by then: it may be among them.
+
 A waiting proposal costs an entry in a dictionary, never a thread.
 """
 
@@ -39,6 +42,8 @@ BUSY_RETRY_S = 0.05
 ANSWER_RETRY_S = 1.0
 """The same for a retry when the leader does not answer. Large commands get more time."""
 ANSWER_BYTES_PER_S = 4 * 1024 * 1024
+NOTICE_S = 0.25
+"""How often a patient worker hears that the applier is still at work."""
 
 
 class Reason(IntEnum):
@@ -88,6 +93,11 @@ class PendingProposal:
     index: int = 0
     """The index at which the leader of `term` appended it, or 0 if that is unknown."""
     retry_at: float = 0.0
+    on_applying: Callable[[], None] | None = None
+    """Tells a patient worker that the applier is at work. None for other proposals."""
+    notice_at: float = 0.0
+    committed_at_deadline: int = 0
+    """The commit index when the deadline of a patient proposal passed, or 0 before that."""
 
     @property
     def was_sent(self) -> bool:
@@ -157,16 +167,18 @@ class Proposals:
         settled: Settled,
         internal: bool = False,
         may_send_back: bool = False,
+        on_applying: Callable[[], None] | None = None,
     ) -> None:
         """Accept a proposal, and call `settled` with its result, perhaps before this returns.
 
         If the id is pending already, because its worker has reconnected and asks again, the
         proposal gets one more callback and the later deadline. An `internal` proposal does not wait
-        for the cluster to form.
+        for the cluster to form. With `on_applying` the proposal is patient.
         """
         if waiting := self._waiting.get(proposal_id):
             waiting.settled.append(settled)
             waiting.deadline = max(waiting.deadline, deadline)
+            waiting.on_applying, waiting.committed_at_deadline = on_applying, 0
             return
         if self.closed is not None:
             settled(self.closed)
@@ -178,6 +190,7 @@ class Proposals:
         waiting = PendingProposal(
             proposal_id, command, deadline, [settled], internal, may_send_back
         )
+        waiting.on_applying, waiting.notice_at = on_applying, self._now() + NOTICE_S
         self._waiting[proposal_id] = waiting
         self._bytes += len(command)
         self._place(waiting)
@@ -303,10 +316,26 @@ class Proposals:
         for waiting in list(self._waiting.values()):
             if waiting.proposal_id not in self._waiting:
                 continue  # Placing one proposal can release locks, and so place and settle others.
-            if now >= waiting.deadline:
+            if not self._waits_for_applier(waiting, now) and now >= waiting.deadline:
                 self._settle(waiting, self._timeout_refusal(waiting))
             elif now >= waiting.retry_at and not self._is_placed(waiting):
                 self._place(waiting)
+
+    def _waits_for_applier(self, waiting: PendingProposal, now: float) -> bool:
+        """Return whether a patient proposal has the applier to wait for, and tell its worker so."""
+        if waiting.on_applying is None:
+            return False
+        committed = waiting.committed_at_deadline or self._state.commit_index
+        if now >= waiting.deadline:
+            waiting.committed_at_deadline = committed
+        if self._state.applied_index >= committed:
+            return False
+        if now >= waiting.notice_at:
+            if self._held_up():
+                return False
+            waiting.notice_at = now + NOTICE_S
+            waiting.on_applying()
+        return True
 
     def place(self, proposal_id: bytes) -> None:
         """Append or forward this proposal now, unless a leader has it."""

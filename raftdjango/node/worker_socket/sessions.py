@@ -7,6 +7,7 @@ check, a worker with wrong settings would read one database and write to another
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -51,6 +52,7 @@ class WorkerSession:
         leases: Leases,
         winners: ConflictWinners,
         status: Callable[[], dict[str, Any]],
+        has_long_entry: Callable[[], bool],
     ) -> None:
         self._state = state
         self._database = database
@@ -62,6 +64,7 @@ class WorkerSession:
         self._leases = leases
         self._winners = winners
         self._status = status
+        self._has_long_entry = has_long_entry
         self._connection: Connection | None = connection
         self._is_greeted = False
         self._unanswered = 0
@@ -154,6 +157,12 @@ class WorkerSession:
                 self._connection.malformed(sequence, fault)
             return
 
+        is_blind = propose.may_send_back and propose.proposal_id not in self._locking
+        if is_blind and propose.patient and self._has_long_entry():
+            # In the log it would wait without a limit. In the queue for the lock it can give up.
+            self._refuse(sequence, NodeRefusal(Reason.LOCKED, "a long entry is being applied"))
+            return
+
         def settled(result: Applied | NodeRefusal) -> None:
             is_sent_back = isinstance(result, NodeRefusal) and result.reason is Reason.LOCKED
             if propose.proposal_id in self._locking and not is_sent_back:
@@ -170,7 +179,14 @@ class WorkerSession:
             deadline=deadline,
             settled=settled,
             may_send_back=propose.may_send_back,
+            on_applying=partial(self._send_applying, sequence) if propose.patient else None,
         )
+
+    def _send_applying(self, sequence: int) -> None:
+        if self._connection is not None:
+            answer = self._new_answer(sequence)
+            answer.applying.SetInParent()
+            self._connection.answer(answer)
 
     def _send_outcome(self, sequence: int, applied: Applied) -> None:
         verdict = applied.verdict

@@ -236,6 +236,12 @@ class Capture:
         self._recently_written.clear()
         self._cookie = self._read_cookie()
 
+    def set_temp_store(self, place: str) -> None:
+        """Keep temporary data in "MEMORY" or in a "FILE". SQLite drops journal and triggers."""
+        self._forget_schema()
+        self._execute(f"PRAGMA temp_store = {place}")
+        self._has_journal, self._width = False, WIDTH_MIN
+
     def _forget_specs(self) -> None:
         self._spec_cache.clear()
         self._project = None

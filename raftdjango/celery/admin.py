@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
 from django.utils.translation import gettext_lazy as _
+from django.utils.translation import ngettext
 
 from raftdjango.celery.models import Message
 from raftdjango.models import LockPlace
@@ -57,3 +58,16 @@ class MessageAdmin(ReadOnlyAdmin):
 
     list_display = ("task", "task_id", "written_at", "error")
     list_filter = ("task",)
+    actions = ("send_again",)
+
+    # The model has no permission to change, and whoever may cancel a task may also retry it.
+    @admin.action(description=_("Send again"), permissions=["delete"])
+    def send_again(self, request: HttpRequest, queryset: QuerySet[Message]) -> None:
+        """Clear the errors of the chosen tasks, so that the scheduler tries them again."""
+        count = queryset.exclude(error="").update(error="")
+        text = ngettext(
+            "The scheduler will try %(count)d task again.",
+            "The scheduler will try %(count)d tasks again.",
+            count,
+        )
+        self.message_user(request, text % {"count": count})

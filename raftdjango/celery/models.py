@@ -19,7 +19,7 @@ class Message(ReplicatedModel):
     """The task's Celery signature, in kombu's JSON."""
     written_at = models.DateTimeField(_("written at"), auto_now_add=True)
     error = models.TextField(_("error"), blank=True)
-    """The reason why the task can never be sent. A message with an error is not tried again."""
+    """Why the task cannot be sent. It is not tried again until the admin's action clears this."""
 
     class Meta:
         db_table = "raft_outbox"  # The prefix "raftdjango_" is for system tables.

@@ -1,7 +1,8 @@
 """The outbox: a transaction stores a task as a row, which the scheduler sends after the commit.
 
 A task is sent at least once. It is sent twice only if a scheduler dies, or loses its lock, between
-sending the task and deleting the row. Both messages then have the same task id.
+sending the task and deleting the row, or if the connection breaks before the broker has confirmed
+the task. Both messages then have the same task id.
 """
 
 from __future__ import annotations
@@ -9,19 +10,22 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections import deque
 from datetime import timedelta
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from amqp.exceptions import MessageNacked  # type: ignore[import-untyped]
 from celery import current_app
 from celery.canvas import Signature
-from django.db import Error
-from kombu.exceptions import OperationalError
+from celery.signals import after_task_publish
+from kombu.exceptions import OperationalError, SerializationError, SerializerNotInstalled
 from kombu.utils.json import dumps, loads
 
 from raftdjango.celery.models import Message
 
 if TYPE_CHECKING:
+    from celery import Celery
     from celery.result import AsyncResult
 
 __all__ = ["deliver", "send"]
@@ -29,8 +33,12 @@ __all__ = ["deliver", "send"]
 logger = logging.getLogger("raftdjango.celery")
 
 BATCH = 100
-TEMPORARY_ERRORS = (OperationalError, MessageNacked, OSError, Error)
-"""Errors of the broker or the database. The task is not at fault, so it is tried again later."""
+OUTAGE_ERRORS = (OperationalError, OSError)
+"""The broker is away. All tasks wait, and keep their order."""
+TASK_ERRORS = (TypeError, ValueError, LookupError, SerializationError, SerializerNotInstalled)
+"""The task is at fault, as with wrong arguments or an unknown queue. Trying again would not help."""
+POSTPONED_S = 5.0
+"""The pause of a task after any other error, such as that of a full queue or a result backend."""
 
 
 def send(signature: Signature) -> AsyncResult:
@@ -65,27 +73,106 @@ def _use_absolute_times(options: dict[str, Any]) -> None:
 def deliver(using: str, *, until: float = math.inf) -> int:
     """Send a batch of the oldest tasks of the outbox, and return how many were sent.
 
-    Stop when `time.monotonic()` passes `until`. Raise one of `TEMPORARY_ERRORS` if the broker or
-    the database is unavailable.
+    Stop when `time.monotonic()` passes `until`. Raise the broker's error if it is unavailable.
     """
-    messages = list(Message.objects.using(using).filter(error="")[:BATCH])
-    sent: list[int] = []
+    delivery = Delivery(using, current_app)
+    delivery.until = until
     try:
-        for message in messages:
-            if time.monotonic() > until:
-                break
-            try:
-                serialized = loads(message.signature)  # type: ignore[no-untyped-call]
-                Signature.from_dict(serialized, app=current_app).apply_async()
-            except TEMPORARY_ERRORS:
-                raise
-            except Exception as error:
-                logger.exception("The task %s cannot be sent; it stays in the outbox.", message)
-                message.error = f"{type(error).__name__}: {error}"
-                message.save(update_fields=["error"])
-            else:
-                sent.append(message.pk)
+        delivery.publish(delivery.next_batch())
     finally:
-        if sent:
-            Message.objects.using(using).filter(pk__in=sent).delete()
-    return len(sent)
+        sent = delivery.record()
+    return sent
+
+
+class Delivery:
+    """The three steps from the outbox to the broker. `publish` may run in a thread of its own."""
+
+    def __init__(self, using: str, app: Celery) -> None:
+        self._rows = Message.objects.using(using)
+        self._app = app
+        self.until = math.inf
+        """The time of `time.monotonic()` after which `publish` begins no further task."""
+        self._done: deque[Message] = deque()
+        self._postponed: dict[int, float] = {}
+
+    def next_batch(self) -> list[Message]:
+        """Return the oldest tasks that are to be sent now."""
+        now = time.monotonic()
+        waiting = self._rows.filter(error="")
+        keys = list(waiting.values_list("pk", flat=True)[: BATCH + len(self._postponed)])
+        self._postponed = {key: self._postponed[key] for key in keys if key in self._postponed}
+        # Postponed tasks come last, so that however many there are, they hold up no others.
+        fresh = [key for key in keys if key not in self._postponed]
+        again = (key for key, moment in self._postponed.items() if moment <= now)
+        return list(waiting.filter(pk__in=fresh[:BATCH] or list(islice(again, BATCH))))
+
+    def publish(self, messages: list[Message]) -> None:
+        """Hand tasks to the broker. Raise its error if it is unavailable."""
+        for message in messages:
+            if time.monotonic() > self.until:
+                return
+            self._publish(message)
+
+    def record(self) -> int:
+        """Delete the rows of the tasks that were sent, and return their number.
+
+        Store the reason for each task that cannot be sent. After an error, call this again.
+        """
+        done = self._done.copy()
+        for message in done:
+            if message.error:
+                self._rows.filter(pk=message.pk).update(error=message.error)
+        if sent := [message.pk for message in done if not message.error]:
+            self._rows.filter(pk__in=sent).delete()
+        for _ in done:
+            self._done.popleft()
+        return len(sent)
+
+    def _publish(self, message: Message) -> None:
+        parts: list[None] = []
+
+        def count_part(**kwargs: Any) -> None:
+            parts.append(None)
+
+        after_task_publish.connect(count_part)
+        try:
+            serialized = loads(message.signature)  # type: ignore[no-untyped-call]
+            Signature.from_dict(serialized, app=self._app).apply_async()
+        except Exception as error:
+            # kombu reports a full queue of RabbitMQ, too, as an error of the connection.
+            if isinstance(error, OUTAGE_ERRORS) and not isinstance(error.__cause__, MessageNacked):
+                raise
+            if not isinstance(error, TASK_ERRORS):
+                self._check_broker()
+                # Each attempt would send the first tasks of a group once more.
+                if not parts:
+                    self._postpone(message, error)
+                    return
+            logger.exception(
+                "The task %s cannot be sent, and stays in the outbox. Remove the cause, and "
+                "choose 'Send again' in the admin's 'Tasks to be sent'.",
+                message,
+            )
+            message.error = _describe(error)
+        finally:
+            after_task_publish.disconnect(count_part)
+        self._done.append(message)
+
+    def _check_broker(self) -> None:
+        """Raise the broker's error if it refuses everything, as for a wrong password."""
+        with self._app.connection_for_write() as connection:
+            connection.ensure_connection(max_retries=0)
+
+    def _postpone(self, message: Message, error: Exception) -> None:
+        if message.pk not in self._postponed:
+            logger.warning(
+                "The task %s could not be sent. It waits in the outbox, and is tried again: %s",
+                message,
+                _describe(error),
+            )
+        self._postponed[message.pk] = time.monotonic() + POSTPONED_S
+
+
+def _describe(error: BaseException) -> str:
+    error = error.__cause__ or error  # Celery wraps errors in some that say little.
+    return f"{type(error).__name__}: {error}"

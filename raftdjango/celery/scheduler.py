@@ -3,15 +3,18 @@
 The active scheduler holds a lock of `raftdjango.locks`. In one transaction it writes the due tasks
 to the outbox and stores their due times, and that transaction commits only if it still holds the
 lock. So each due time gets exactly one row in the outbox, even if the scheduler dies. Then the
-scheduler sends the tasks of the outbox to the broker.
+scheduler's `Sender` takes the tasks of the outbox to the broker.
 """
 
 from __future__ import annotations
 
+import heapq
 import logging
 import math
 import time
+from contextlib import contextmanager
 from datetime import datetime, timedelta
+from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any
 from uuid import NAMESPACE_URL, uuid5
 
@@ -22,18 +25,19 @@ from django.db import Error, close_old_connections, router, transaction
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler
-from kombu.exceptions import OperationalError
 
 from raftdjango.celery.due_times import DueEntry
 from raftdjango.celery.models import Message
-from raftdjango.celery.outbox import build_message, deliver
+from raftdjango.celery.outbox import build_message
+from raftdjango.celery.pauses import note_pause
+from raftdjango.celery.sender import Sender, set_transport_defaults
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import LockLost
 from raftdjango.locks import HeldLock
 from raftdjango.models import LockPlace
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 logger = logging.getLogger("raftdjango.celery")
 
@@ -45,6 +49,10 @@ TICK_S = 0.25
 """The interval at which the local database is polled for the outbox, the schedule and the lock."""
 ERROR_PAUSE_S = 2.0
 """The pause after a database error or the loss of the lock."""
+BROKER_WAIT_S = 1.0
+"""How long the broker may hold up a renewal of the lease, and the pause after it has failed."""
+HAND_OVER_S = 30.0
+"""A scheduler that the broker has failed for this long makes way: another may reach the broker."""
 CATCH_UP = timedelta(minutes=10)
 BATCH = 200
 
@@ -63,13 +71,11 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._using = _scheduler_alias()
         self._lock: HeldLock | None = None
         self._renewed_at = 0.0
-        self._broker_is_down = False
+        self._seen: dict[int, PeriodicTask] = {}
         self._is_ticking = self._was_interrupted = False
         super().__init__(*args, **kwargs)
-        if self.app.connection_for_write().transport.driver_type == "amqp":
-            # Without confirmation a task would leave the outbox before RabbitMQ has it on disk. The
-            # options are changed in place, because a `CELERY_` setting would hide an assignment.
-            self.app.conf.broker_transport_options.setdefault("confirm_publish", True)
+        set_transport_defaults(self.app)
+        self._sender = Sender(self._using, self.app)
 
     # -- what celery beat calls ----------------------------------------------------------------
 
@@ -95,11 +101,18 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     def _tick(self) -> float:
         try:
             if not self._is_active():
+                self._sender.record()
                 return TICK_S
             more = self._write_due()
-            return 0.0 if self._deliver() or more else TICK_S
+            if self._deliver() or more:
+                return 0.0
+            if (failing_s := self._sender.failing_s()) < HAND_OVER_S:
+                return BROKER_WAIT_S if failing_s else TICK_S
+            logger.info("This scheduler makes way, in case another one can reach the broker.")
+            self._leave()
         except LockLost:
             self._lock = None
+            self._sender.stop()
             logger.warning(
                 "This scheduler was cut off for too long, and another one may be active. This "
                 "one waits."
@@ -118,9 +131,16 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._was_interrupted = self._is_ticking
         if self._was_interrupted:
             return
+        self._leave()
+        self._sender.close()
+        super().close()
+
+    def _leave(self) -> None:
         lock, self._lock = self._lock, None
         if lock is not None:
             try:
+                self._sender.stop(wait_s=BROKER_WAIT_S)
+                self._sender.record()
                 lock.leave()
             except Error as error:
                 logger.warning(
@@ -129,19 +149,31 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
                     LEASE_S,
                     error,
                 )
-        super().close()
 
     def schedule_changed(self) -> bool:
-        """Return whether the schedule was edited since the last call.
+        """Return whether the schedule was edited since it was loaded.
 
         Any other timestamp counts, not only a later one: it may come from another machine's clock.
         """
-        before, self._last_timestamp = self._last_timestamp, self.Changes.last_change()
-        return bool(before != self._last_timestamp)
+        return bool(self.Changes.last_change() != self._last_timestamp)
 
-    def enabled_models_qs(self) -> Any:
-        """Return all enabled tasks. The base class would leave out crontabs of other hours."""
-        return self.Model.objects.enabled()
+    def all_as_schedule(self) -> dict[str, DueEntry]:
+        """Load all enabled tasks. The base class would leave out crontabs of other hours."""
+        timestamp = self.Changes.last_change()
+        # A plain `update()` leaves no timestamp, so such a change counts from now.
+        changed_at = self.now()
+        if timestamp not in (None, self._last_timestamp):
+            changed_at = min(changed_at, timestamp)
+        tasks = self.Model.objects.select_related("interval", "crontab", "solar", "clocked")
+        rows = tasks.in_bulk()
+        entries = {}
+        for task in rows.values():
+            note_pause(task, self._seen, changed_at)
+            if task.enabled:
+                with _others_go_on(task.name):
+                    entries[task.name] = self.Entry(task, app=self.app)
+        self._seen, self._last_timestamp = rows, timestamp
+        return entries
 
     def now(self) -> datetime:
         """Return the time with which due times are compared."""
@@ -163,8 +195,10 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         try:
             if not lock.is_first():
                 return False
-            super().setup_schedule()
+            # Another scheduler may have been active since this one last looked.
+            self._seen, self._last_timestamp = {}, None
             self._schedule = self.all_as_schedule()
+            super().setup_schedule()
             self._lock, self._renewed_at = lock, began
         finally:
             if self._lock is None:  # This includes a signal that stops the process meanwhile.
@@ -182,16 +216,15 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     def _write_due(self) -> bool:
         """Write one batch of due tasks to the outbox, and return whether more are due."""
         now = self.now()
-        due = [
-            (entry, moment)
+        overdue = [
+            zip(repeat(entry), entry.due_times(now, self.catch_up))
             for entry in self.schedule.values()
             if entry.next_due is not None and entry.next_due <= now
-            for moment in entry.due_times(now, self.catch_up)
         ]
-        due.sort(key=lambda each: each[1])
-        if due and not self._write_batch(due[:BATCH]):
+        due = list(islice(heapq.merge(*overdue, key=lambda each: each[1]), BATCH))
+        if due and not self._write_batch(due):
             self._schedule = self.all_as_schedule()
-        return len(due) > BATCH
+        return len(due) == BATCH
 
     def _write_batch(self, due: Sequence[tuple[DueEntry, datetime]]) -> bool:
         """Write tasks to the outbox and store their due times, in one transaction.
@@ -200,27 +233,24 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         none.
         """
         assert self._lock is not None
-        sent = []
         with transaction.atomic(using=self._using):
             tasks = PeriodicTask.objects.select_for_update().in_bulk({e.model.pk for e, _ in due})
-            for entry, moment in due:
-                task = tasks.get(entry.model.pk)
-                if (
-                    task is not None
-                    and task.enabled
-                    and task.date_changed == entry.model.date_changed
-                ):
-                    # django-celery-beat also clears `last_run_at` when it disables a task.
-                    task.last_run_at = None if task.one_off else moment
-                    task.total_run_count += 1
-                    task.enabled = not task.one_off
-                    sent.append((entry, moment))
+            sent = [each for each in due if _is_as_loaded(tasks.get(each[0].model.pk), each[0])]
+            for entry, moment in sent:
+                task = tasks[entry.model.pk]
+                # django-celery-beat also clears `last_run_at` when it disables a task.
+                task.last_run_at = None if entry.is_one_off else moment
+                task.total_run_count += 1
+                task.enabled = not entry.is_one_off
             PeriodicTask.objects.bulk_update(
                 tasks.values(), ["last_run_at", "total_run_count", "enabled"]
             )
-            Message.objects.bulk_create(
-                self._message(*each) for each in sent if not self._is_too_late(*each)
-            )
+            messages = []
+            for entry, moment in sent:
+                if not self._is_too_late(entry, moment):
+                    with _others_go_on(entry.name):
+                        messages.append(self._message(entry, moment))
+            Message.objects.bulk_create(messages)
             self._lock.confirm()
         for entry, moment in sent:
             entry.was_sent(moment)
@@ -254,25 +284,31 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     def _deliver(self) -> int:
         """Send tasks of the outbox while the lease lasts, and return how many were sent."""
         assert self._lock is not None
-        if not Message.objects.filter(error="").exists():
-            return 0
         if time.monotonic() - self._renewed_at >= RENEW_S:
             self._renew(self._lock)
-        try:
-            sent = deliver(self._using, until=self._renewed_at + LEASE_S)
-        except (OperationalError, OSError) as error:
-            if not self._broker_is_down:
-                logger.warning(
-                    "Celery's broker cannot be reached. Tasks wait in the outbox, and are sent "
-                    "once it is back: %s",
-                    error,
-                )
-            self._broker_is_down = True
-            return 0
-        if self._broker_is_down:
-            logger.warning("Celery's broker is back.")
-        self._broker_is_down = False
-        return sent
+        return self._sender.deliver(
+            until=self._renewed_at + LEASE_S, wait_until=self._renewed_at + RENEW_S + BROKER_WAIT_S
+        )
+
+
+def _is_as_loaded(task: PeriodicTask | None, entry: DueEntry) -> bool:
+    return (
+        task is not None
+        and task.enabled
+        and task.date_changed == entry.model.date_changed
+        and task.last_run_at == entry.model.last_run_at
+    )
+
+
+@contextmanager
+def _others_go_on(name: str) -> Iterator[None]:
+    """Log the error of a periodic task whose row is wrong, so that it stops no other task."""
+    try:
+        yield
+    except Error:
+        raise
+    except Exception as error:
+        logger.error("%s cannot be sent: %r. Correct it in the admin.", name, error)
 
 
 def _scheduler_alias() -> str:

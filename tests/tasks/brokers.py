@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +62,8 @@ class RabbitMQ(Broker):
         program = find("rabbitmq-server", "/usr/lib/rabbitmq/bin")
         folder.mkdir()
         (folder / "plugins").write_text("[].")
-        port, names_port, peer_port = free_ports(3)
+        port, names_port, peer_port, control_port = free_ports(4)
+        on_loopback = "-kernel inet_dist_use_interface {127,0,0,1}"
         environment = os.environ | {
             "HOME": str(folder),
             "ERL_EPMD_PORT": str(names_port),
@@ -69,6 +71,10 @@ class RabbitMQ(Broker):
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_NODE_PORT": str(port),
             "RABBITMQ_DIST_PORT": str(peer_port),
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": on_loopback,
+            "RABBITMQ_CTL_ERL_ARGS": on_loopback,
+            "RABBITMQ_CTL_DIST_PORT_MIN": str(control_port),
+            "RABBITMQ_CTL_DIST_PORT_MAX": str(control_port),
             "RABBITMQ_MNESIA_BASE": str(folder / "data"),
             "RABBITMQ_LOG_BASE": str(folder),
             "RABBITMQ_PID_FILE": str(folder / "pid"),
@@ -81,6 +87,11 @@ class RabbitMQ(Broker):
         epmd = ["epmd", "-port", str(names_port), "-address", "127.0.0.1"]
         self._names = Server(epmd, port=names_port, log=log)
         self._names.start()
+
+    def control(self, *arguments: str) -> str:
+        """Run `rabbitmqctl`, and return what it prints."""
+        command = [find("rabbitmqctl", "/usr/lib/rabbitmq/bin"), "--silent", *arguments]
+        return subprocess.check_output(command, env=self._environment, text=True)
 
     def close(self) -> None:
         super().close()

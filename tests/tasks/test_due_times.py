@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import random
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any
+from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
 import pytest
-from celery import schedules
+from celery import Celery, schedules
 from django.test import TestCase
 from django_celery_beat.models import (
     ClockedSchedule,
@@ -99,28 +102,122 @@ class TestDueTimes:
 
     def test_a_schedule_that_cannot_be_calculated(self, caplog: pytest.LogCaptureFixture) -> None:
         found = entry(crontab=crontab())
-        found.schedule.remaining_estimate = lambda last: 1 / 0
+        # Only some versions of Celery refuse the 30th of February themselves.
+        found.schedule.month_of_year, found.schedule.day_of_month = {2}, {30}
         assert found.next_due is None
         assert "never runs" in caplog.text
 
-    @pytest.mark.parametrize("change", [datetime(2026, 3, 29), datetime(2026, 10, 25)])
-    @pytest.mark.parametrize("hour", ["1", "2", "3", "12"])
-    def test_summer_time_gives_each_day_its_run(self, change: datetime, hour: str) -> None:
-        begin = (change - 2 * DAY).replace(tzinfo=BERLIN)
-        found = entry(last=begin, crontab=crontab(BERLIN, minute="30", hour=hour))
-        given = times(found, (change + 3 * DAY).replace(tzinfo=BERLIN).astimezone(UTC), 9 * DAY)
-        assert [due.astimezone(BERLIN).day for due in given] == [
-            (change + n * DAY).day for n in range(-2, 3)
-        ]
+    def test_a_long_outage_takes_few_steps(self) -> None:
+        for fields, latest in (
+            ({}, NOON + 9 * 365 * DAY),
+            ({"month_of_year": "1"}, datetime(2035, 1, 31, 23, 59, tzinfo=UTC)),
+        ):
+            found = entry(crontab=crontab(**fields))
+            with patch.object(found, "_due_after", wraps=found._due_after) as step:
+                assert times(found, NOON + 9 * 365 * DAY, MINUTE) == [latest]
+            assert step.call_count < 40
 
-    @pytest.mark.parametrize("change", [datetime(2026, 3, 29), datetime(2026, 10, 25)])
-    def test_summer_time_and_every_ten_minutes(self, change: datetime) -> None:
-        begin = change.replace(tzinfo=BERLIN)
-        found = entry(last=begin, crontab=crontab(BERLIN, minute="*/10"))
-        end = (change + DAY).replace(tzinfo=BERLIN)
-        given = [due.astimezone(UTC) for due in times(found, end.astimezone(UTC), 9 * DAY)]
-        assert given == sorted(set(given))
-        assert given[-1] == end
+    @pytest.mark.parametrize("seconds", [1, 59, 60, 61, 119, 120, 3600.5])
+    def test_the_latest_is_found_at_every_edge(self, seconds: float) -> None:
+        now = NOON + timedelta(seconds=seconds)
+        for schedule in ({"interval": every(60)}, {"crontab": crontab()}):
+            found = entry(**schedule)
+            assert times(found, now, timedelta(0)) == times(found, now, DAY)[-1:]
+
+    def test_an_interval_ignores_summer_time(self) -> None:
+        begin = datetime(2026, 3, 28, 12, tzinfo=BERLIN)
+        assert entry(last=begin, interval=every(1, "days")).next_due == begin.astimezone(UTC) + DAY
+
+
+def watch_the_clock(
+    zone: ZoneInfo, begin: datetime, end: datetime, fields: dict[str, set[int]]
+) -> list[datetime]:
+    """The oracle: look at the zone's clock every quarter of an hour, as a cron daemon would."""
+
+    def matches(clock: datetime) -> bool:
+        shown = (clock.minute, clock.hour, int(f"{clock:%w}"), clock.day, clock.month)
+        return all(value in wanted for value, wanted in zip(shown, fields.values(), strict=True))
+
+    step, due, seen, skipped = 15 * MINUTE, [], set(), {}
+    expected = None
+    for now in (begin + n * step for n in range(-200, (end - begin) // step + 1)):
+        clock = now.astimezone(zone).replace(tzinfo=None)
+        for n in range((clock - (expected or clock)) // step):
+            skipped[now + n * step] = expected + n * step
+        counts = clock not in seen or len(fields["hour"]) == 24
+        if (counts and matches(clock)) or (now in skipped and matches(skipped[now])):
+            due.append(now)
+        seen.add(clock)
+        expected = clock + step
+    return [moment for moment in due if moment > begin]
+
+
+CHANGES_OF_CLOCKS = {
+    "America/New_York": ["2026-03-08", "2026-11-01", "2028-02-29", "2026-12-31"],
+    "Europe/Berlin": ["2026-03-29", "2026-10-25"],
+    "Europe/Dublin": ["2026-03-29", "2026-10-25"],  # Winter time is the exception there.
+    "America/Santiago": ["2026-04-05", "2026-09-06"],  # At midnight.
+    "America/Nuuk": ["2026-03-29", "2026-10-25"],  # An hour before midnight.
+    "America/St_Johns": ["2010-03-14", "2010-11-07"],  # Back into the day before.
+    "Australia/Lord_Howe": ["2026-04-05", "2026-10-04"],  # By half an hour.
+    "Pacific/Apia": ["2011-12-30"],  # By a whole day.
+    "Asia/Kathmandu": ["2026-06-30"],
+    "Pacific/Kiritimati": ["2026-12-31"],
+}
+
+
+class TestTimeZones:
+    @pytest.mark.parametrize(
+        ("day", "fields", "expected"),
+        [
+            ("2026-01-15", {"minute": "0", "hour": "9"}, ["14:00"]),
+            ("2026-07-15", {"minute": "0", "hour": "9"}, ["13:00"]),
+            ("2026-03-08", {"minute": "30", "hour": "2"}, ["07:30"]),
+            ("2026-11-01", {"minute": "30", "hour": "1"}, ["05:30"]),
+            ("2026-11-01", {"minute": "0"}, [f"{hour:02}:00" for hour in range(1, 24)]),
+            ("2026-01-15", {"minute": "0", "hour": "22", "day_of_week": "wed"}, ["03:00"]),
+        ],
+    )
+    def test_new_york_in_utc(self, day: str, fields: dict[str, str], expected: list[str]) -> None:
+        begin = datetime.fromisoformat(day).replace(tzinfo=UTC)
+        found = entry(last=begin, crontab=crontab(ZoneInfo("America/New_York"), **fields))
+        assert [f"{due:%H:%M}" for due in times(found, begin + DAY - MINUTE, DAY)] == expected
+
+    def test_the_zone_of_celery_counts_without_those_of_crontabs(self, settings: Any) -> None:
+        settings.DJANGO_CELERY_BEAT_TZ_AWARE = False
+        found = entry(crontab=crontab(minute="0", hour="9"))
+        found.schedule.app = Celery(set_as_current=False, changes={"timezone": "Asia/Tokyo"})
+        assert found.next_due == NOON + 12 * HOUR
+
+    def test_the_rarest_date(self) -> None:
+        fields = {"day_of_month": "29", "month_of_year": "2", "day_of_week": "sun"}
+        found = entry(last=datetime(2088, 3, 1, tzinfo=UTC), crontab=crontab(**fields))
+        assert found.next_due == datetime(2128, 2, 29, tzinfo=UTC)
+
+    @pytest.mark.parametrize("name", CHANGES_OF_CLOCKS)
+    def test_random_crontabs_agree_with_the_clock(self, name: str) -> None:
+        rng, zone = random.Random(name), ZoneInfo(name)
+
+        def some(values: Sequence[int], all_of_them: range, chance_of_all: float) -> set[int]:
+            if rng.random() < chance_of_all:
+                return set(all_of_them)
+            return set(rng.sample(values, rng.randint(1, len(values) - 1)))
+
+        for day in CHANGES_OF_CLOCKS[name] * 20:
+            change = datetime.fromisoformat(day).replace(tzinfo=UTC)
+            fields = {
+                "minute": some(range(0, 60, 15), range(0, 60, 15), 0.2),
+                "hour": some([23, 0, 1, 2, 3, 9], range(24), 0.2),
+                "day_of_week": some(range(7), range(7), 0.7),
+                "day_of_month": some(range(1, 32), range(1, 32), 0.7) | {15},
+                "month_of_year": some(range(1, 13), range(1, 13), 0.8),
+            }
+            texts = {field: ",".join(map(str, values)) for field, values in fields.items()}
+            begin, end = change - rng.randrange(200) * 15 * MINUTE, change + 2 * DAY
+            found = entry(last=begin.astimezone(BERLIN), crontab=crontab(zone, **texts))
+            expected = watch_the_clock(zone, begin, end, fields)
+            assert times(found, end, 9 * DAY) == expected, (begin, texts)
+            assert times(found, end, timedelta(0)) == expected[-1:], (begin, texts)
 
 
 class TestEntriesOfCode(TestCase):

@@ -3,26 +3,37 @@
 from __future__ import annotations
 
 import itertools
+import threading
 import time
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any
 from unittest.mock import patch
 
 import pytest
-from celery import Celery, chain, current_app, shared_task
+from amqp.exceptions import MessageNacked
+from celery import Celery, chain, current_app, group, shared_task
 from celery.schedules import crontab
+from celery.signals import after_task_publish
+from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.test import TransactionTestCase
 from django.utils import timezone
-from django_celery_beat.models import ClockedSchedule, IntervalSchedule, PeriodicTask
+from django_celery_beat.models import (
+    ClockedSchedule,
+    CrontabSchedule,
+    IntervalSchedule,
+    PeriodicTask,
+)
 from kombu.exceptions import OperationalError
 
 from raftdjango.celery import Scheduler, send
 from raftdjango.celery.models import Message
-from raftdjango.celery.outbox import deliver
+from raftdjango.celery.outbox import Delivery, deliver
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.models import LockPlace
+from tests.waiting import wait_until
 
 
 @shared_task
@@ -36,15 +47,22 @@ class Sent:
     def __init__(self, case: TransactionTestCase) -> None:
         self.messages: list[dict[str, Any]] = []
         self.away = False
+        self.before: Callable[[Any], object] = lambda message: None
+        """What the broker does before it takes a message: it may block or raise."""
         patching = patch.object(current_app.amqp, "send_task_message", self._send)
         patching.start()
         case.addCleanup(patching.stop)
+        case.enterContext(patch.object(Delivery, "_check_broker"))
+        # A tick waits for its batch, however slow the machine is.
+        case.enterContext(patch("raftdjango.celery.scheduler.BROKER_WAIT_S", 60))
 
     def _send(self, producer: Any, name: str, message: Any, **options: Any) -> None:
         if self.away:
             raise OperationalError("nobody answers")
+        self.before(message)
         headers = message.headers | (options.get("headers") or {})
         self.messages.append({"name": name, "headers": headers})
+        after_task_publish.send(sender=name)
 
     @property
     def ids(self) -> list[str]:
@@ -82,6 +100,40 @@ class TestOutbox(TransactionTestCase):
         assert "takes 1 positional argument" in Message.objects.get().error
         assert deliver("default") == 0
 
+    def refuse(self, name: str) -> None:
+        def full_queue(message: Any) -> None:
+            if message.body[0][0] == name:
+                raise MessageNacked
+
+        self.sent.before = full_queue
+
+    def test_a_refused_task_is_tried_again_and_holds_up_no_others(self) -> None:
+        self.enterContext(patch("raftdjango.celery.outbox.BATCH", 2))
+        self.enterContext(patch("raftdjango.celery.outbox.POSTPONED_S", 0))
+        *refused, other = (send(greet.s(name)).id for name in ("ada", "ada", "ada", "bob"))
+        delivery = Delivery("default", current_app)
+
+        def two_batches() -> None:
+            for _ in range(2):
+                delivery.publish(delivery.next_batch())
+                delivery.record()
+
+        self.refuse("ada")
+        two_batches()
+        assert self.sent.ids == [other]
+        self.refuse("nobody")
+        two_batches()
+        assert self.sent.ids == [other, *refused]
+        assert not Message.objects.exists()
+
+    def test_half_a_group_is_not_sent_over_and_over(self) -> None:
+        send(group(greet.s("ada"), greet.s("bob")))
+        self.refuse("bob")
+        for _ in range(2):
+            deliver("default")
+        assert len(self.sent.ids) == 1
+        assert "MessageNacked" in Message.objects.get().error
+
     def test_times_count_from_the_commit(self) -> None:
         before = timezone.now() - timedelta(hours=1)
         with patch.object(Celery, "now", lambda app: before):
@@ -98,7 +150,7 @@ class TestOutbox(TransactionTestCase):
         assert self.sent.messages[0]["headers"]["root_id"] == result.parent.id
 
 
-class TestScheduler(TransactionTestCase):
+class SchedulerCase(TransactionTestCase):
     def setUp(self) -> None:
         self.sent = Sent(self)
 
@@ -107,6 +159,16 @@ class TestScheduler(TransactionTestCase):
         self.addCleanup(scheduler.close)
         return scheduler
 
+    def task(self, **fields: Any) -> PeriodicTask:
+        fields = fields or {"interval": IntervalSchedule.objects.create(every=60, period="seconds")}
+        return PeriodicTask.objects.create(name="greet", task=greet.name, args='["ada"]', **fields)
+
+    def later(self, seconds: float) -> Any:
+        moment = timezone.now() + timedelta(seconds=seconds)
+        return patch("raftdjango.celery.scheduler.timezone.now", lambda: moment)
+
+
+class TestScheduler(SchedulerCase):
     def test_a_signal_during_a_write_gives_the_lock_back_after_it(self) -> None:
         scheduler = self.scheduler()
 
@@ -127,14 +189,6 @@ class TestScheduler(TransactionTestCase):
             app.config_from_object(config, namespace="CELERY")
             Scheduler(app=app).close()
             assert app.pool.connection.transport_options == options
-
-    def task(self, **fields: Any) -> PeriodicTask:
-        fields = fields or {"interval": IntervalSchedule.objects.create(every=60, period="seconds")}
-        return PeriodicTask.objects.create(name="greet", task=greet.name, args='["ada"]', **fields)
-
-    def later(self, seconds: float) -> Any:
-        moment = timezone.now() + timedelta(seconds=seconds)
-        return patch("raftdjango.celery.scheduler.timezone.now", lambda: moment)
 
     def test_one_is_active_and_the_other_follows_without_gap(self) -> None:
         self.task()
@@ -286,3 +340,162 @@ class TestScheduler(TransactionTestCase):
             scheduler.tick()
         assert not self.sent.ids
         assert PeriodicTask.objects.get(name="each").last_run_at > moment - timedelta(minutes=5)
+
+    def test_a_wrong_row_stops_no_other_task(self) -> None:
+        interval = self.task().interval
+        for field, value in (("args", "5"), ("kwargs", "[1]"), ("headers", "[]"), ("args", "{")):
+            PeriodicTask.objects.create(
+                name=f"{field} {value}", task=greet.name, interval=interval, **{field: value}
+            )
+        scheduler = self.scheduler()
+        with self.later(61):
+            scheduler.tick()
+        assert [each["headers"]["periodic_task_name"] for each in self.sent.messages] == ["greet"]
+
+
+class TestBrokerTrouble(SchedulerCase):
+    def test_due_times_wait_in_the_outbox_while_the_broker_blocks(self) -> None:
+        self.enterContext(patch("raftdjango.celery.scheduler.BROKER_WAIT_S", 0))
+        self.enterContext(patch("raftdjango.celery.scheduler.RENEW_S", 0.05))
+        self.enterContext(patch("raftdjango.celery.sender.BLOCKED_S", 0))
+        log = self.enterContext(self.assertLogs("raftdjango.celery", "WARNING"))
+        blocked, unblocked = threading.Event(), threading.Event()
+        self.addCleanup(unblocked.set)
+        self.sent.before = lambda message: (blocked.set(), unblocked.wait())
+        self.task()
+        scheduler = self.scheduler()
+        first, cancelled = (send(greet.s(name)).id for name in ("ada", "bob"))
+
+        def tick_until(condition: Callable[[], object], what: str) -> None:
+            wait_until(lambda: (scheduler.tick(), condition())[1], what)
+
+        tick_until(lambda: blocked.is_set() and log.output, "a warning")
+        assert "has not answered" in log.output[0]
+        Message.objects.filter(task_id=cancelled).delete()
+        renewed = LockPlace.objects.get().renewed_ms
+        with self.later(121):
+            tick_until(lambda: LockPlace.objects.get().renewed_ms > renewed, "a renewal")
+        assert Message.objects.count() == 3
+        unblocked.set()
+        tick_until(lambda: not Message.objects.exists(), "an empty outbox")
+        assert self.sent.ids[0] == first
+        assert len(self.sent.ids) == len(set(self.sent.ids) - {cancelled}) == 3
+
+    def test_a_scheduler_that_cannot_reach_the_broker_makes_way(self) -> None:
+        self.enterContext(patch("raftdjango.celery.scheduler.HAND_OVER_S", 1e-9))
+        cut_off, other = self.scheduler(), self.scheduler()
+        cut_off.tick()
+        result = send(greet.s("ada"))
+        self.sent.away = True
+        cut_off.tick()
+        self.sent.away = False
+        other.tick()
+        assert self.sent.ids == [result.id]
+
+    def test_a_sent_task_is_not_sent_again_if_its_row_cannot_be_deleted_at_once(self) -> None:
+        scheduler = self.scheduler()
+        scheduler.tick()
+        result = send(greet.s("ada"))
+        with patch("django.db.models.QuerySet.delete", side_effect=ClusterUnavailable("no")):
+            scheduler.tick()
+        scheduler.tick()
+        assert self.sent.ids == [result.id]
+        assert not Message.objects.exists()
+
+
+class TestPauses(SchedulerCase):
+    """A task for each minute, last edited a year ago, is disabled and enabled again."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.begin = timezone.now().replace(second=0, microsecond=0)
+        self.enterContext(patch("django.utils.timezone.now", lambda: self.now))
+        self.enterContext(patch("django_celery_beat.models.now", lambda: self.now))
+        self.enterContext(patch.dict(current_app.conf.changes, result_expires=None))
+        self.now = self.begin - timedelta(days=365)
+        self.row = self.task(crontab=CrontabSchedule.objects.create())
+        self.at(0.5)
+        self.client.force_login(User.objects.create_superuser("root"))
+
+    def at(self, minutes: float, scheduler: Scheduler | None = None) -> None:
+        self.now = self.begin + timedelta(minutes=minutes)
+        if scheduler is not None:
+            scheduler.tick()
+
+    def act(self, action: str) -> None:
+        if action.endswith("_tasks"):
+            form = {"action": action, "_selected_action": self.row.pk}
+            page = self.client.post("/admin/django_celery_beat/periodictask/", form)
+            assert page.status_code == 302
+        else:
+            self.row.refresh_from_db()
+            self.row.enabled = not self.row.enabled
+            self.row.save(update_fields=["enabled"] if action == "save one field" else None)
+
+    def has_run(self) -> None:
+        PeriodicTask.objects.update(last_run_at=self.begin, total_run_count=7)
+
+    def minutes_sent(self) -> list[float]:
+        due = (datetime.fromisoformat(each["headers"]["due"]) for each in self.sent.messages)
+        return [(moment - self.begin) / timedelta(minutes=1) for moment in due]
+
+    def test_nothing_is_sent_for_the_pause(self) -> None:
+        self.has_run()
+        scheduler, expected = self.scheduler(), []
+        ways = [("disable_tasks", "enable_tasks")]
+        ways += [(way, way) for way in ("toggle_tasks", "save", "save one field")]
+        for number, (off, on) in enumerate(ways * 2):
+            begin = 10 * number
+            self.at(begin + 1.1, scheduler)
+            self.at(begin + 1.2)
+            self.act(off)
+            self.at(begin + 1.3, scheduler)
+            if is_away := number >= len(ways):
+                scheduler.close()
+            self.at(begin + 8.5)
+            self.act(on)
+            scheduler = self.scheduler() if is_away else scheduler
+            self.at(begin + 10.1, scheduler)
+            expected += [begin + 1, begin + 9, begin + 10]
+            assert self.minutes_sent() == expected, on
+
+    def test_a_pause_between_two_ticks(self) -> None:
+        self.has_run()
+        scheduler = self.scheduler()
+        self.at(3.1, scheduler)
+        self.at(3.2)
+        self.act("disable_tasks")
+        self.act("enable_tasks")
+        self.at(4.1, scheduler)
+        assert self.minutes_sent() == [1, 2, 3, 4]
+
+    def test_a_pause_that_no_scheduler_has_seen(self) -> None:
+        self.has_run()
+        self.act("disable_tasks")
+        self.at(5.5)
+        self.act("enable_tasks")
+        self.at(7.1, self.scheduler())
+        assert self.minutes_sent() == [6, 7]
+
+    def test_a_task_that_has_never_run(self) -> None:
+        scheduler = self.scheduler()
+        for number, start_time in enumerate([None, self.now - timedelta(days=9)]):
+            PeriodicTask.objects.update(total_run_count=0, start_time=start_time)
+            self.act("disable_tasks")
+            scheduler.tick()
+            self.at(10 * number + 5.5)
+            self.act("enable_tasks")
+            scheduler.tick()
+            scheduler.close()
+            scheduler = self.scheduler()
+            self.at(10 * number + 6.1, scheduler)
+        assert self.minutes_sent() == [6, 16]
+
+    def test_a_one_off_task_runs_once_more(self) -> None:
+        PeriodicTask.objects.update(one_off=True, date_changed=self.now)
+        scheduler = self.scheduler()
+        self.at(2.5, scheduler)
+        self.act("enable_tasks")
+        self.at(4.5, scheduler)
+        self.at(6.5, scheduler)
+        assert self.minutes_sent() == [1, 3]

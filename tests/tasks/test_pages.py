@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from celery import current_app
 from celery.schedules import crontab
-from django.contrib.auth.models import User
+from django.contrib.auth.models import Permission, User
 from django.test import Client, TestCase
 
 from raftdjango.celery.checks import check_broker
@@ -38,6 +38,19 @@ class TestAdmin(TestCase):
         page = self.client.get("/admin/raftdjango_celery/message/")
         self.assertContains(page, "shop.charge")
         self.assertContains(page, "no such queue")
+
+    def test_send_again_needs_more_than_the_right_to_view(self) -> None:
+        chosen, _ = (Message.objects.create(task="t", error=error) for error in ("one", "other"))
+        form = {"action": "send_again", "_selected_action": chosen.pk}
+        viewer = User.objects.create_user("viewer", is_staff=True)
+        viewer.user_permissions.add(Permission.objects.get(codename="view_message"))
+        other = Client()
+        other.force_login(viewer)
+        other.post("/admin/raftdjango_celery/message/", form)
+        assert [message.error for message in Message.objects.all()] == ["one", "other"]
+        page = self.client.post("/admin/raftdjango_celery/message/", form, follow=True)
+        self.assertContains(page, "will try 1 task again")
+        assert [message.error for message in Message.objects.all()] == ["", "other"]
 
 
 @pytest.mark.parametrize(

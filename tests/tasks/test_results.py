@@ -37,6 +37,7 @@ class TestChords(TransactionTestCase):
         patching.start()
         self.addCleanup(patching.stop)
         callback = add_up.s()
+        callback.freeze()
         header = group(number.s(value) for value in (1, 2, 3)).freeze()
         self.backend.apply_chord((header.id, header.results), callback)
         self.requests = [

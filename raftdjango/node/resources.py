@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 OPEN_FILES_WANTED = 65_536
 OPEN_FILES_RESERVED = 128
 """Workers' connections leave so many descriptors for the log, the database and the peers."""
+OPEN_FILES_RESERVED_FROM_HTTP = 64
+"""HTTP connections leave fewer, since those of the peers are among them."""
 
 
 def keep_temporary_files_in(folder: Path) -> None:
@@ -43,10 +45,10 @@ def raise_open_files_limit() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def is_reserved(descriptor: int) -> bool:
+def is_reserved(descriptor: int, reserved: int = OPEN_FILES_RESERVED) -> bool:
     """Return whether a new connection has taken one of the descriptors that the node needs itself.
 
     The system hands out the lowest free number, so all below this one are in use.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return soft != resource.RLIM_INFINITY and descriptor >= soft - OPEN_FILES_RESERVED
+    return soft != resource.RLIM_INFINITY and descriptor >= soft - reserved

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import socket
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import DecodeError
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
+BACKLOG = 512
+ACCEPT_AGAIN_S = 0.5
+"""The pause after `accept` has failed, most likely because no file descriptor was free."""
 HEADER_BYTES = 4
 SMALL_FRAME_BYTES = 256 * 1024
 """Frames up to this size need no reservation of memory, because the socket buffers limit them."""
@@ -60,7 +65,8 @@ class WorkerSocket:
     ) -> None:
         self._path = path
         self._session = session
-        self._server: asyncio.AbstractServer | None = None
+        self._listener: socket.socket | None = None
+        self._opening: set[asyncio.Task[object]] = set()
         self.is_stopped = False
         self._connections: set[Connection] = set()
         self._input_bytes = 0
@@ -77,17 +83,58 @@ class WorkerSocket:
         """
         self.is_stopped = False
         self._path.unlink(missing_ok=True)
+        with contextlib.ExitStack() as on_error:
+            listener = on_error.enter_context(socket.socket(socket.AF_UNIX))
+            listener.bind(str(self._path))
+            self._path.chmod(0o600)
+            listener.listen(BACKLOG)
+            listener.setblocking(False)  # noqa: FBT003
+            on_error.pop_all()
+        self._listener = listener
+        self._listen()
+
+    def _listen(self) -> None:
+        if self._listener is not None:
+            asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
+
+    def _accept(self, listener: socket.socket) -> None:
+        """Accept one connection. After one that has to be refused, wait until that is done.
+
+        The event loop's own server would accept a whole burst before it refuses the first, and so
+        take the descriptors that the node needs itself.
+        """
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_unix_server(
-            lambda: Connection(self), path=str(self._path), backlog=512
-        )
-        self._path.chmod(0o600)
+        try:
+            accepted, _ = listener.accept()
+        except BlockingIOError:
+            return
+        except OSError as error:
+            logger.warning("No worker's connection could be accepted: %s", error)
+            loop.remove_reader(listener)
+            loop.call_later(ACCEPT_AGAIN_S, self._listen)
+            return
+        if must_wait := is_reserved(accepted.fileno()):
+            loop.remove_reader(listener)
+        task = loop.create_task(loop.connect_accepted_socket(lambda: Connection(self), accepted))
+        self._opening.add(task)
+        task.add_done_callback(partial(self._on_opened, accepted, must_wait=must_wait))
+
+    def _on_opened(
+        self, accepted: socket.socket, task: asyncio.Task[object], *, must_wait: bool
+    ) -> None:
+        self._opening.discard(task)
+        if task.cancelled() or task.exception() is not None:
+            accepted.close()
+        if must_wait:
+            self._listen()
 
     async def stop(self) -> None:
         """Close every connection. The clients will repeat their requests to the next raftnode."""
         self.is_stopped = True
-        if self._server is not None:
-            self._server.close()
+        if self._listener is not None:
+            asyncio.get_running_loop().remove_reader(self._listener)
+            self._listener.close()
+            self._listener = None
             self._path.unlink(missing_ok=True)
         for connection in list(self._connections):
             connection.close()

@@ -1,0 +1,1 @@
+"""`python -m benchmarks.migrating`: the pause that a large migration causes, and its memory."""

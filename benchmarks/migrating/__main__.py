@@ -1,0 +1,128 @@
+"""Runs migrations of a large table on stock SQLite and on clusters, while another process writes.
+
+The pause is that writer's longest time without a write. It is compared with the time that the same
+migration takes on stock SQLite. Nodes on one machine share its processors and its disk, so a
+cluster of one node shows best what a node on a machine of its own would need.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from contextlib import ExitStack, closing
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks.systems import StockSQLite, manage
+from tests.harness import ROOT, Cluster
+
+SETTINGS = "benchmarks.migrating.settings"
+MIGRATIONS = ("0002_alter_field", "0003_foreign_key_and_index", "0004_update")
+TIMEOUT_S = 3600
+FILL = """
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?)
+    INSERT INTO migrating_order (number, title, cents, created)
+    SELECT i * 7919 % 1000003, printf('Order %d of a long and ordinary day', i * 104729 % 9999991),
+        i % 10000, datetime(1700000000 + i, 'unixepoch') FROM n
+"""
+
+
+class Site(NamedTuple):
+    """The environment variables of the machine that migrates and of the one that writes."""
+
+    migrating: dict[str, str]
+    writing: dict[str, str]
+
+
+class Result(NamedTuple):
+    migration_s: float
+    pause_s: float
+    memory_mib: float
+    errors: dict[str, int]
+
+
+def stock_site(folder: Path, rows: int) -> tuple[Site, Path]:
+    """Return a site on stock SQLite with so many orders, and its file."""
+    system = StockSQLite(folder)
+    environment = system.environment("n1") | {"DJANGO_SETTINGS_MODULE": SETTINGS}
+    manage(environment, "migrate", "migrating", "0001")
+    path = Path(system.database("n1")["NAME"])
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("PRAGMA cache_size = -500000")
+        connection.execute(FILL, (rows,))
+    return Site(environment, environment), path
+
+
+def cluster_site(stack: ExitStack, folder: Path, size: int, file: Path) -> Site:
+    """Return a site on so many nodes with the default settings, which have the file's content."""
+    cluster = stack.enter_context(Cluster(folder, size, django_settings=SETTINGS, forks=False))
+    cluster.start()
+    cluster.leader()
+    cluster.raftctl("n1", "restore", str(file), "--yes", timeout_s=TIMEOUT_S)
+    for name in cluster.names:
+        with closing(cluster.client(name)) as client:
+            client.refresh(timeout_s=TIMEOUT_S)
+    return Site(cluster.environment("n1"), cluster.environment(cluster.names[-1]))
+
+
+def measure(site: Site, migration: str) -> Result:
+    """Run one migration beside a writer."""
+    os.sync()
+    options = {"cwd": ROOT, "stdout": subprocess.PIPE, "text": True}
+    write = [sys.executable, "-m", "benchmarks.migrating.writer"]
+    with subprocess.Popen(write, env=site.writing, stdin=subprocess.PIPE, **options) as writer:
+        writer.stdout.readline()
+        command = [sys.executable, "-m", "benchmarks.migrating.migrate", migration]
+        output = subprocess.run(command, env=site.migrating, check=True, **options).stdout
+        written = json.loads(writer.communicate("")[0])
+    took = re.search(r"OK \(([\d.]+)s\)", output)
+    assert took, output
+    print(output[output.index("  Applying") : took.end()], file=sys.stderr)
+    memory_mib = int(output.split()[-1]) / 1024
+    return Result(float(took[1]), written["longest_s"], memory_mib, written["errors"])
+
+
+def run_round(rows: int, sizes: list[int]) -> dict[tuple[str, str], Result]:
+    """Run each migration on every system in turn."""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-")))
+        stock, file = stock_site(folder, rows)
+        sites = {"sqlite": stock}
+        for size in sizes:
+            sites[f"cluster of {size}"] = cluster_site(stack, folder / str(size), size, file)
+        return {
+            (migration, name): measure(site, migration)
+            for migration in MIGRATIONS
+            for name, site in sites.items()
+        }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.migrating", description=__doc__)
+    parser.add_argument("--rows", type=int, default=1_000_000)
+    parser.add_argument("--nodes", nargs="+", type=int, default=[1, 3])
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    rounds = [run_round(options.rows, options.nodes) for _ in range(options.rounds)]
+    print("| migration | system | migration, s | pause, s | pause / SQLite | MiB | errors |")
+    print("|---|---|---|---|---|---|---|")
+    for migration, name in rounds[0]:
+        results = [each[migration, name] for each in rounds]
+        took_s, pause_s, memory = (median(result[at] for result in results) for at in range(3))
+        ratio = median(
+            each[migration, name].pause_s / each[migration, "sqlite"].migration_s for each in rounds
+        )
+        errors = sorted({kind for result in results for kind in result.errors})
+        figures = f"{took_s:.1f} | {pause_s:.1f} | {ratio:.1f} | {memory:.0f}"
+        print(f"| {migration} | {name} | {figures} | {', '.join(errors)} |")
+
+
+if __name__ == "__main__":
+    main()

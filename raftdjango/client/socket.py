@@ -247,6 +247,7 @@ class SocketClient:
                 if request is None:
                     return worker_pb2.Answer()
                 request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
+                _forbid_sending_back(request, maybe_taken=maybe_taken)
                 sent = True
                 # The node answers an optional lock request promptly, even if it must wait.
                 answer_by = time.monotonic() if request.lock.optional else deadline
@@ -260,9 +261,6 @@ class SocketClient:
             except ConnectionLost as lost:
                 self._disconnect()
                 maybe_taken = maybe_taken or sent
-                if maybe_taken and request is not None and request.propose.may_send_back:
-                    # It may be in the log, so the worker could not send it in another way.
-                    request.propose.may_send_back = False
                 why = str(lost)
             except LockedOut:
                 raise
@@ -392,3 +390,9 @@ class SocketClient:
             )
             time.sleep(max(wait_s, 0.0))
         return None
+
+
+def _forbid_sending_back(request: worker_pb2.Request, *, maybe_taken: bool) -> None:
+    """A proposal that may be in the log cannot be sent in another way, so the node must keep it."""
+    if maybe_taken and request.propose.may_send_back:
+        request.propose.may_send_back = False

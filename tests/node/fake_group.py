@@ -20,7 +20,7 @@ class FakeGroup:
         self.node_id = "me"
         self.leader: str | None = None
         self.term = 1
-        self.applied_index = 0
+        self.applied_index = self.commit_index = 0
         self.time = 100.0
         self.appended: list[bytes] = []
         self.forwarded: list[tuple[str, bytes]] = []

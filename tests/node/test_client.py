@@ -106,6 +106,19 @@ def test_doubt_is_told_without_what_only_one_node_knows(cluster):
         cluster.client("n1")._handle_refusal(refusal, maybe_taken=False)
 
 
+def test_a_verdict_of_expiry_proves_nothing_once_outcomes_are_pruned(cluster):
+    client = cluster.client("n1")
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
+    late = command(Barrier(), client=client, expires_in_ms=1 - client.cluster_time_ms())
+    with pytest.raises(ClusterUnavailable, match="only after its deadline"):
+        client.propose(*late, timeout_s=NODE_TIMEOUT_S)
+    with (
+        mock.patch("raftdjango.client.socket.OUTCOME_GRACE_MS", 0),
+        pytest.raises(CommitUncertain, match="no longer remembers"),
+    ):
+        client.propose(*late, timeout_s=NODE_TIMEOUT_S)
+
+
 def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
     client = cluster.client("n1")
     version = make_table(client)

@@ -92,6 +92,58 @@ def test_what_was_appended_or_sent_is_uncertain_at_the_deadline(view, leader):
     assert view.ends[b"a"].reason is Reason.UNCERTAIN
 
 
+def submit_patiently(view: FakeGroup) -> tuple[list, list]:
+    """Submit a proposal behind one committed entry. Return its results and its notices."""
+    ends, notices = [], []
+    view.lead("other", 1)
+    view.commit_index = 1
+    view.proposals.submit(
+        b"a",
+        b"command",
+        deadline=view.time + 5,
+        settled=ends.append,
+        on_applying=lambda: notices.append(view.time),
+    )
+    return ends, notices
+
+
+def test_a_patient_proposal_waits_for_as_long_as_the_applier_works(view):
+    ends, notices = submit_patiently(view)
+    view.commit_index = 2
+    view.pass_time(300)
+    view.lead(None, 2)
+    view.apply([b"long"], term=1)
+    view.pass_time(300)
+    assert not ends
+    assert view.time - notices[-1] < 1
+    view.apply([b"a"], term=1)
+    assert ends[0].index == 2
+
+
+def test_later_entries_do_not_keep_a_patient_proposal_waiting(view):
+    ends, _ = submit_patiently(view)
+    view.pass_time(6)
+    view.commit_index = 100
+    view.apply([b"long"])
+    view.pass_time(0.1)
+    assert ends[0].reason is Reason.UNCERTAIN
+
+
+def test_a_patient_proposal_does_not_wait_for_an_applier_that_is_kept_out(view):
+    ends, _ = submit_patiently(view)
+    view.pass_time(6)
+    view.holder = "process 7 (a shell)"
+    view.pass_time(1)
+    assert "held by process 7" in ends[0].message
+
+
+def test_a_patient_proposal_ends_when_the_applier_fails(view):
+    ends, _ = submit_patiently(view)
+    view.pass_time(6)
+    view.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, "the disk is full"))
+    assert ends == [NodeRefusal(Reason.UNCERTAIN, "the disk is full")]
+
+
 def test_a_refusal_does_not_take_the_doubt_away(view):
     """An earlier repeat of the same id may still be on its way to a leader."""
     view.lead("other", 1)

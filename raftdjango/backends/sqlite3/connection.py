@@ -50,6 +50,8 @@ class LockedConnection(sqlite3.Connection):
         """The lower-case names of all functions and collations that Python code has registered."""
         self._of_project: set[str] = set()
         """The names in `made_by_user` that the project has registered, and that appliers lack."""
+        self.may_have_spilled = False
+        """Whether the open transaction may have pages in SQLite's write-ahead log."""
         self._extensible = False
         self._guard: Guard | None = None
         self._plain = 0

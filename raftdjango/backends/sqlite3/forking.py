@@ -3,8 +3,8 @@
 The child inherits the parent's socket to the raftnode, and SQLite's record of the parent's file
 locks. So it closes every inherited connection: SQLite then starts a new record, and the parent
 keeps its locks. This is safe even inside a transaction, whose pages never leave memory (`PRAGMA
-cache_spill`). A connection that another thread was using at the fork cannot be closed, and then the
-child cannot open that file at all.
+cache_spill`). A connection cannot be closed if another thread was using it at the fork, or if it is
+in a migration whose pages do leave memory. Then the child cannot open that file at all.
 """
 
 from __future__ import annotations
@@ -32,8 +32,9 @@ _wrappers: weakref.WeakSet[Inheritable] = weakref.WeakSet()
 _left: dict[str, list[LockedConnection]] = {}
 """The inherited connections that could not be closed, by database file."""
 FORKED = (
-    "This process was forked while another thread was using {!r}, and SQLite cannot open that file again "
-    "in it. Start it another way: multiprocessing.get_context('forkserver')."
+    "This process was forked while another thread was using {!r} or a migration was changing its "
+    "tables, and SQLite cannot open that file again in it. "
+    "Start it another way: multiprocessing.get_context('forkserver')."
 )
 
 
@@ -45,8 +46,8 @@ def notice(wrapper: Inheritable) -> None:
 def close_inherited(raw: LockedConnection, path: str, *cursors: sqlite3.Cursor) -> None:
     """In the child, close a connection that the parent goes on using."""
     # A thread that held the lock at the fork does not exist in the child, and will never release
-    # it.
-    if not raw.lock.acquire(blocking=False):
+    # it. A rollback of spilled pages would remove them from the index that the parent shares.
+    if raw.may_have_spilled or not raw.lock.acquire(blocking=False):
         _left.setdefault(path, []).append(raw)
         return
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import threading
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any
@@ -14,7 +15,7 @@ from raftdjango.exceptions import ClusterUnavailable, NotReplicable
 from raftdjango.sql.explain import Explainer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture
@@ -25,6 +26,8 @@ NOT_SET_UP = (
     "This database has not been set up for replication yet. Its node does that: "
     "start it with manage.py raftnode."
 )
+SPILL_KIB, NEVER_KIB = 8 * 1024, 2**31 - 1
+"""How much of the changed pages a migration keeps in memory, after and before its first DDL."""
 
 
 class LocalState(Enum):
@@ -57,6 +60,7 @@ class LocalTransaction:
         self.capture = capture
         self.guard = capture.guard
         self.state = LocalState.IDLE
+        self.is_migrating = False
         self._interrupting = threading.Lock()
         self._is_running = self._was_interrupted = False
 
@@ -70,6 +74,41 @@ class LocalTransaction:
             return self.capture.spec(strip_quotes(name))
         except NotReplicable:
             return None
+
+    @contextmanager
+    def migrating(self) -> Iterator[None]:
+        """Let the transactions inside rebuild and index tables of any size in flat memory.
+
+        Other transactions keep all in memory, so that a forked child can close the connection.
+        """
+        connection = self.connection
+        if connection.in_transaction or self.is_migrating:  # SQLite would refuse the change.
+            yield
+            return
+        ((secure_delete,),) = connection.rows("PRAGMA main.secure_delete")
+        self.capture.set_temp_store("FILE")
+        # Overwriting a dropped table takes long, and this connection only rolls back.
+        self._set("main.secure_delete = OFF")
+        self._set(f"main.cache_spill = -{NEVER_KIB}", f"temp.cache_spill = -{NEVER_KIB}")
+        self.is_migrating = True
+        try:
+            yield
+        finally:
+            self.is_migrating = False
+            with suppress(sqlite3.Error):  # The project's code may have closed the connection.
+                self._set("cache_spill = OFF", f"main.secure_delete = {secure_delete}")
+                self.capture.set_temp_store("MEMORY")
+
+    def allow_spill(self) -> None:
+        """In a migration, let SQLite move this transaction's pages to its write-ahead log."""
+        if self.is_migrating and not self.connection.may_have_spilled:
+            self.connection.may_have_spilled = True
+            self._set(f"main.cache_spill = -{SPILL_KIB}")
+
+    def _set(self, *pragmas: str) -> None:
+        with self.guard.unlocked():
+            for pragma in pragmas:
+                self.connection.rows(f"PRAGMA {pragma}")
 
     def open_to_read(self) -> None:
         """Begin a transaction. SQLite takes its snapshot at the first read."""
@@ -111,6 +150,9 @@ class LocalTransaction:
             if self.connection.in_transaction:
                 with self.guard.unlocked():
                     self.connection.rollback()
+            if self.connection.may_have_spilled:
+                self._set(f"main.cache_spill = -{NEVER_KIB}")
+                self.connection.may_have_spilled = False
             self.capture.undone()
             self.capture.forget_statements()
 

@@ -5,15 +5,16 @@ These statements and the captured rows of `RunPython` form one entry for each tr
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import schema
+from django.db.transaction import atomic
 
 from raftdjango.backends.sqlite3.replication import replication_of
 
 if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
+    from collections.abc import Iterator
     from types import TracebackType
 
 
@@ -30,10 +31,19 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
         with self._copying():
             super()._alter_many_to_many(*args, **kwargs)  # type: ignore[misc]
 
-    def _copying(self) -> AbstractContextManager[None]:
-        return (
-            nullcontext() if self.collect_sql else replication_of(self.connection).as_statements()
-        )
+    @contextmanager
+    def _copying(self) -> Iterator[None]:
+        """Send the statements inside as SQL, and in one transaction even with `atomic = False`.
+
+        Otherwise what the site writes between the copy and the DROP would be lost.
+        """
+        connection = self.connection
+        with ExitStack() as stack:
+            if not self.collect_sql:
+                stack.enter_context(replication_of(connection).as_statements())
+                if not connection.in_atomic_block:
+                    stack.enter_context(atomic(connection.alias))
+            yield
 
     def __exit__(
         self,

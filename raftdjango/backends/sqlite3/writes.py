@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.backends.sqlite3.backfills import is_backfill
 from raftdjango.backends.sqlite3.capture import journal, project_triggers
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
 from raftdjango.backends.sqlite3.cursor import UserStatement
@@ -25,11 +27,14 @@ def execute_write(local: LocalTransaction, statement: UserStatement) -> None:
     if not statement.is_of_rows:
         _as_statement(local, statement)
         return
-    local.capture.prepare_triggers_for_capture(statement.sql)
+    if not (local.is_migrating and is_backfill(local, statement)):
+        local.capture.prepare_triggers_for_capture(statement.sql)
+        with suppress(WritesVirtualTable):
+            local.run(statement.run)
+            return
     try:
-        local.run(statement.run)
-    except WritesVirtualTable:
         _as_statement(local, statement)
+    finally:
         local.capture.forget_statements()  # The guard has to see this SQL again next time.
 
 
@@ -43,6 +48,7 @@ def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
     driver_sql = given.cursor.driver_sql(sql, given.params)
     capture.prepare_triggers_for_statement()
     capture.drop_triggers()
+    local.allow_spill()
     pins = journal.new_pins()
     done: list[Any] = []
 

@@ -1,13 +1,15 @@
 """Django's `migrate`, which holds the migration lock on a replicated database.
 
 A deployment may start it on every machine at once. One command works, and the others wait and then
-find nothing left to do.
+find nothing left to do. Each migration is committed together with its record, and the command waits
+for that commit for as long as the nodes need to apply it.
 """
 
 from __future__ import annotations
 
 import math
 import sqlite3
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,12 +18,23 @@ from django.core.management.commands import migrate
 from django.db import connections
 
 from raftdjango.client.local_database import not_adopted
-from raftdjango.conf import database_folder_problem
-from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
+from raftdjango.conf import database_folder_problem, get_settings
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    MigrationLockLost,
+    TransactionConflict,
+)
 from raftdjango.management.migration_lease import migration_lock
+from raftdjango.management.migration_progress import Activity, showing_progress
+from raftdjango.management.migration_transaction import with_its_record
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from django.db.migrations import Migration
+
     from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.management.migration_lease import MigrationLease
 
@@ -36,6 +49,11 @@ FENCED_OFF = (
     "The migrations reported as OK above are done. The last one was undone; if it is marked atomic = False, "
     "the steps before the lock was lost are done. Run migrate again: it does what is left."
 )
+UNCERTAIN = (
+    "The migrations reported as OK above are done. The nodes may still apply the last one, and then "
+    "they record it too, unless it is marked atomic = False. Run migrate again once this machine's "
+    "raftnode is ready: it does what is left."
+)
 AGAIN = "\n  Another transaction came first; nothing was written, trying again. It said: {error}"
 
 
@@ -45,6 +63,9 @@ class Command(migrate.Command):
     lock: MigrationLease | None = None
     _commits: int
     """How many commits this connection had made before the running migration began."""
+    _running: ExitStack
+    """What encloses the running migration: its transaction, and the display of its progress."""
+    _activity: Activity
 
     def handle(self, *args: Any, **options: Any) -> Any:
         """Take the migration lock and migrate. A command that only shows its plan needs no lock."""
@@ -60,46 +81,97 @@ class Command(migrate.Command):
         only_looks = options.get("plan") or options.get("check_unapplied")
         if replication is None or (only_looks and not options.get("prune")):  # Django prunes first
             return super().handle(*args, **options)
-        began = False
+        self.verbosity, lock = options["verbosity"], None
         try:
-            with migration_lock(replication, on_wait=self._say_wait) as self.lock:
-                began = True
-                try:
-                    return self._migrate(self.lock.replication, *args, **options)
-                finally:
-                    self.lock = None
+            with ExitStack() as stack:
+                with ExitStack() as waiting:
+                    self._show(waiting, "Waiting for the migration lock...", lambda: ("", ""))
+                    lock = stack.enter_context(migration_lock(replication, on_wait=self._say_wait))
+                self.lock = lock
+                stack.callback(setattr, self, "lock", None)
+                return self._migrate(replication, *args, **options)
         except TransactionConflict as error:
             raise CommandError(f"{error}\n{LOST}") from error
         except MigrationLockLost as error:
             raise CommandError(f"{error}\n{FENCED_OFF}") from error
+        except CommitUncertain as error:
+            raise CommandError(f"{error}\n{UNCERTAIN}") from error
         except ClusterUnavailable as error:
-            if began:
-                raise
-            raise CommandError(str(error)) from error
+            raise CommandError(f"{error}\n{LOST}" if lock else str(error)) from error
 
     def _migrate(self, replication: Replication, *args: Any, **options: Any) -> Any:
         """Run Django's command, and again after a conflict in a migration that has
         written nothing."""
+        _use_temporary_folder_of_raftnode()
+        self._activity = Activity(replication)
         for attempt in range(1, ATTEMPTS + 1):
             self._commits = -1
             try:
-                with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
+                with (
+                    transaction_mode("IMMEDIATE", options["database"], timeout=math.inf),
+                    replication.transaction.local.migrating(),
+                    ExitStack() as self._running,
+                ):
                     return super().handle(*args, **options)
             except TransactionConflict as error:
                 if attempt == ATTEMPTS or replication.proposer.commits != self._commits:
                     raise
                 self.stderr.write(AGAIN.format(error=error))
+            except KeyboardInterrupt:
+                if self._commits >= 0:
+                    self.stderr.write(f"\nInterrupted. {UNCERTAIN}")
+                raise
         raise AssertionError("unreachable")  # pragma: no cover
 
     def _say_wait(self, holder: str) -> None:
         self.stderr.write(f"{holder} is migrating this database; waiting for it to finish.")
 
-    def migration_progress_callback(self, action: str, *args: Any, **kwargs: Any) -> None:
-        """Report progress as Django does, and renew the migration lock before each migration."""
+    def migration_progress_callback(
+        self,
+        action: str,
+        migration: Any = None,
+        fake: bool = False,  # noqa: FBT001, FBT002
+    ) -> None:
+        """Report progress as Django does. This is also where each migration begins and ends."""
+        if self.lock is not None and action in {"apply_success", "unapply_success"}:
+            self._running.close()
+        super().migration_progress_callback(action, migration, fake)
         if self.lock is not None and action in {"apply_start", "unapply_start"}:
-            self.lock.renew()
-            self._commits = self.lock.replication.proposer.commits
-        super().migration_progress_callback(action, *args, **kwargs)
+            verb = "Applying" if action == "apply_start" else "Unapplying"
+            self._begin(self.lock, migration, f"  {verb} {migration}...", fake=fake)
+
+    def _begin(
+        self, lock: MigrationLease, migration: Migration, heading: str, *, fake: bool
+    ) -> None:
+        running, connection = self._running, lock.replication.django.wrapper
+        lock.renew()
+        self._commits = lock.replication.proposer.commits
+        self._show(running, heading, self._activity.describe, is_written=True)
+        running.enter_context(connection.execute_wrapper(self._activity))
+        running.enter_context(with_its_record(connection, migration, fake=fake))
+
+    def _show(
+        self,
+        stack: ExitStack,
+        heading: str,
+        describe: Callable[[], tuple[str, str]],
+        *,
+        is_written: bool = False,
+    ) -> None:
+        """Show progress until the stack is closed, unless the verbosity is 0."""
+        if self.verbosity >= 1:
+            stack.enter_context(
+                showing_progress(self.stdout, heading, describe, is_written=is_written)
+            )
+
+
+def _use_temporary_folder_of_raftnode() -> None:
+    """SQLite sorts the keys of a large index in temporary files, and `/tmp` may be read-only."""
+    folder = get_settings().data_dir
+    if folder.is_dir():  # Tests need no raftnode, and run on systems that lack its modules.
+        from raftdjango.node.resources import keep_temporary_files_in
+
+        keep_temporary_files_in(folder)
 
 
 def _not_adopted(file: Path) -> str:

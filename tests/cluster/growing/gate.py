@@ -1,0 +1,37 @@
+"""Holds a migration up, in `migrate` or in a node's applier, while a file exists on that machine.
+
+The table of gates has an index on `REVERSE(name)`. Whoever rebuilds it calls this function.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+
+APPLIER, WORKER = "applier", "worker"
+
+
+class Gate:
+    """The gate of one machine's applier or workers."""
+
+    def __init__(self, folder: Path, who: str) -> None:
+        self.closed = folder / f"gate of the {who} is closed"
+        self.reached = folder / f"gate of the {who} was reached"
+
+    def close(self) -> None:
+        self.reached.unlink(missing_ok=True)
+        self.closed.touch()
+
+    def open(self) -> None:
+        self.closed.unlink(missing_ok=True)
+
+    def go_through(self) -> None:
+        self.reached.touch()
+        while self.closed.exists():
+            time.sleep(0.02)
+
+
+def reverse_at_gate(folder: Path, text: str) -> str:
+    Gate(folder, APPLIER if "raftnode" in sys.argv else WORKER).go_through()
+    return text[::-1]

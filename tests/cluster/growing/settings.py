@@ -1,0 +1,14 @@
+"""The cluster tests' settings, with the growing application and its gate."""
+
+from functools import partial
+from pathlib import Path
+
+from django.db.backends.sqlite3 import _functions
+
+from tests.cluster.growing.gate import reverse_at_gate
+from tests.cluster.project.settings import *  # noqa: F403
+
+INSTALLED_APPS += ["tests.cluster.growing"]  # noqa: F405
+SCRIPTS = "tests.cluster.growing.scripts"
+
+_functions._sqlite_reverse = partial(reverse_at_gate, Path(DATABASES["default"]["NAME"]).parent)  # noqa: F405

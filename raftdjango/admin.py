@@ -26,6 +26,7 @@ from raftdjango.ops.resync import begin_resync
 from raftdjango.ops.status import (
     Unreachable,
     ago,
+    connection_warnings,
     get_status,
     long_log_warning,
     member_statuses,
@@ -200,6 +201,7 @@ def _group_context(alias: str) -> dict[str, Any]:
         "members": [
             {"is": member, "ago": ago(member.last_contact_ms)} for member in member_statuses(status)
         ],
+        "connection_warnings": connection_warnings(status),
         "source_note": source_note(status),
         "long_log_warning": long_log_warning(held_up_by) if held_up_by else "",
     }

@@ -41,6 +41,12 @@ class Settings:
     """Keys that are accepted but never sign, so that the secret can change while nodes run."""
     ca_file: str = ""
     """A file of the authorities to trust for `https` addresses. The default is certifi's."""
+    cert_file: str = ""
+    """The certificate with which this node speaks TLS, if its own address is an `https` one."""
+    key_file: str = ""
+    """The private key of that certificate. The default is to find it in `cert_file`."""
+    monitoring_token: str = ""
+    """The bearer token that may read this node's metrics and status."""
     data_dir: Path = Path("raft")
     """The folder for logs and sockets, by default `raft` beside the first replicated database."""
     commit_timeout_s: float = 10.0
@@ -65,6 +71,11 @@ class Settings:
     def url(self) -> str:
         """This node's own URL."""
         return self.nodes[self.node_id]
+
+    @property
+    def speaks_tls(self) -> bool:
+        """Whether the raftnode itself speaks TLS, and not a proxy in front of it."""
+        return bool(self.cert_file) and urlsplit(self.url).scheme == "https"
 
     @property
     def listen_address(self) -> tuple[str, int]:

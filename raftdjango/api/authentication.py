@@ -1,11 +1,19 @@
-"""Authenticates peers by their signatures, and people as users of the Django project."""
+"""Authenticates peers by their signatures, monitoring by its token, and people as users of the
+Django project.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from hmac import compare_digest
 from typing import TYPE_CHECKING, Any
 
-from rest_framework.authentication import BaseAuthentication, BasicAuthentication
+from rest_framework.authentication import (
+    BaseAuthentication,
+    BasicAuthentication,
+    get_authorization_header,
+)
+from rest_framework.exceptions import AuthenticationFailed, Throttled
 
 from raftdjango.api.errors import unknown_group
 from raftdjango.node.http.served import REQUEST_KEY
@@ -15,7 +23,7 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
     from rest_framework.request import Request
 
-    from raftdjango.node.http.served import ServedGroup
+    from raftdjango.node.http.served import ServedGroup, Server
     from raftdjango.node.transport.signing import Envelope
     from raftdjango.node.transport.transport import Transport
 
@@ -33,6 +41,12 @@ class PeerUser:
 
     def __str__(self) -> str:
         return f"node {self.node_id}"
+
+
+class Monitor:
+    """The `request.user` of a request with the `MONITORING_TOKEN`."""
+
+    is_authenticated = True
 
 
 def find_group(request: HttpRequest, name: str) -> ServedGroup:
@@ -79,13 +93,41 @@ class PeerAuthentication(BaseAuthentication):
 
 
 class StaffAuthentication(BasicAuthentication):
-    """HTTP basic authentication against the project's own users."""
+    """HTTP basic authentication against the project's own users, or the token for monitoring."""
 
     www_authenticate_realm = "raftdjango"
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
         """Return the user. Without credentials that is None, not an anonymous user."""
-        return super().authenticate(request) or (None, None)
+        server: Server = request.META[REQUEST_KEY]
+        scheme, _, given = get_authorization_header(request).partition(b" ")
+        if scheme.lower() != b"bearer":
+            return super().authenticate(request) or (None, None)
+        token = server.node.settings.monitoring_token
+        # The token is too long to guess, so others' wrong logins need not lock monitoring out.
+        if token and compare_digest(given.strip(), token.encode()):
+            return Monitor(), None
+        _check_limit(request)
+        server.wrong_logins.add(request.META["REMOTE_ADDR"], "a wrong token")
+        raise AuthenticationFailed("This is not the node's RAFTDJANGO['MONITORING_TOKEN'].")
+
+    def authenticate_credentials(
+        self, userid: str, password: str, request: Request | None = None
+    ) -> tuple[Any, None]:
+        """Check a password, unless the client has sent too many wrong ones."""
+        assert request is not None
+        _check_limit(request)
+        try:
+            return super().authenticate_credentials(userid, password, request)
+        except AuthenticationFailed:
+            what = f"a wrong password for {userid[:150]!r}"
+            request.META[REQUEST_KEY].wrong_logins.add(request.META["REMOTE_ADDR"], what)
+            raise
+
+
+def _check_limit(request: Request) -> None:
+    if wait_s := request.META[REQUEST_KEY].wrong_logins.wait_s(request.META["REMOTE_ADDR"]):
+        raise Throttled(wait_s, "Too many wrong logins have come from this address.")
 
 
 class StaffOrPeerAuthentication(StaffAuthentication):

@@ -66,10 +66,14 @@ def error_body(code: str, detail: str, leader: str | None = None) -> dict[str, A
 def error_response(error: Exception, *, challenge: str | None = None) -> Response:
     """Return the response to a request that failed with `error`."""
     status_code, code, detail = _describe(error)
-    unknown = status_code == status.HTTP_401_UNAUTHORIZED
+    headers = {}
+    if challenge and status_code == status.HTTP_401_UNAUTHORIZED:
+        headers["WWW-Authenticate"] = challenge
+    if isinstance(error, exceptions.Throttled):
+        headers["Retry-After"] = str(error.wait)
     return Response(
         error_body(code, detail),
         status=status_code,
-        headers={"WWW-Authenticate": challenge} if challenge and unknown else None,
+        headers=headers,
         content_type="application/json",
     )

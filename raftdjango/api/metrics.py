@@ -81,6 +81,13 @@ def exposition(groups: Mapping[str, Mapping[str, Any]]) -> str:
     return "\n".join(lines) + "\n"
 
 
+def of_certificate(seconds_left: int) -> str:
+    """Return the lines for a node that speaks TLS."""
+    text = "For how long this node's certificate is still valid; 0 if peers would refuse it."
+    lines = _family("raftdjango_certificate_seconds_left", text, [({}, seconds_left)])
+    return "\n".join(lines) + "\n"
+
+
 def _numbers(groups: Mapping[str, Mapping[str, Any]], name: str) -> Samples:
     return [
         ({"group": group}, status[name])
@@ -105,7 +112,7 @@ def _family(name: str, text: str, samples: Samples, kind: str = "gauge") -> Iter
     yield f"# TYPE {name} {kind}"
     for labels, value in samples:
         inside = ",".join(f'{label}="{_escape(content)}"' for label, content in labels.items())
-        yield f"{name}{{{inside}}} {value}"
+        yield f"{name}{{{inside}}} {value}" if inside else f"{name} {value}"
 
 
 def _escape(value: str) -> str:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from rest_framework.exceptions import NotAuthenticated
 from rest_framework.permissions import BasePermission
 
-from raftdjango.api.authentication import PeerUser
+from raftdjango.api.authentication import Monitor, PeerUser
 from raftdjango.node.http.served import REQUEST_KEY
 
 if TYPE_CHECKING:
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 
 class IsStaffOrPeer(BasePermission):
-    """Allows peers and staff users, or every client if the node has no secret.
+    """Allows peers, monitoring and staff users, or every client if the node has no secret.
 
     A node without a secret listens on loopback only, and its `messages` endpoint trusts every
     client there. A password for reading would protect nothing more, and developers would have to
     create a user before they could look at the status.
     """
 
-    message = "Only staff of this site, or a peer, may ask this."
+    message = "Only staff of this site, a peer, or a client with the MONITORING_TOKEN may ask this."
 
     def has_permission(self, request: Request, view: Any) -> bool:
         """Return whether the request may read the node's status."""
@@ -31,4 +31,4 @@ class IsStaffOrPeer(BasePermission):
         user = request.user
         if user is None:
             raise NotAuthenticated(self.message)
-        return isinstance(user, PeerUser) or bool(user.is_active and user.is_staff)
+        return isinstance(user, PeerUser | Monitor) or bool(user.is_active and user.is_staff)

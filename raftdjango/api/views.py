@@ -33,12 +33,12 @@ from raftdjango.node.bootstrap.decisions import PeerRefused
 from raftdjango.node.http.served import REQUEST_KEY, Switching
 from raftdjango.node.members.versions import versions
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
-from raftdjango.node.transport.calls import CONTENT_TYPE, PROTOCOL
+from raftdjango.node.transport.calls import CONTENT_TYPE, NO_STREAM, PROTOCOL
 from raftdjango.node.transport.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.wire.peer_pb2 import Batch, Join
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from django.http import HttpRequest, HttpResponseBase
     from rest_framework.authentication import BaseAuthentication
@@ -187,7 +187,7 @@ class StreamView(SignedView):
         self.server.on_loop(lambda: transport.admit_stream(envelope.sender, batch))
         if request.headers.get("Upgrade") != PROTOCOL:
             detail = "Something between the nodes has taken the header 'Upgrade' away."
-            raise RequestRefused(HTTPStatus.UPGRADE_REQUIRED, "no_stream", detail)
+            raise RequestRefused(HTTPStatus.UPGRADE_REQUIRED, NO_STREAM, detail)
         response = Switching(PROTOCOL, lambda writer: transport.open(envelope, lane, writer))
         _sign(response, transport, envelope, request._request.path)
         return response
@@ -267,26 +267,34 @@ class MetricsView(EndpointView):
 
     def get(self, request: Request) -> Response:
         """Respond in Prometheus' text format 0.0.4."""
-        return Response(metrics.exposition(self.status_by_group()))
+        text = metrics.exposition(self.status_by_group())
+        if (certificate := self.server.certificate) is not None:
+            self.server.on_loop(certificate.context)  # This reads a renewed certificate.
+            text += metrics.of_certificate(certificate.validity().seconds_left())
+        return Response(text)
 
 
-class LiveView(EndpointView):
-    """`GET health/live`: whether the process is running. Anyone may ask."""
+class HealthView(EndpointView):
+    """The base of the health checks. Anyone may ask, because load balancers have no password."""
 
-    http_method_names = ["get", "head"]
+    http_method_names = ["get", "head", "options"]
+    get: Callable[..., Response]
+
+    def options(self, request: Request, *args: Any, **kwargs: Any) -> Response:
+        """Respond as to GET, because HAProxy checks with OPTIONS by default."""
+        return self.get(request)
+
+
+class LiveView(HealthView):
+    """`GET health/live`: whether the process is running."""
 
     def get(self, request: Request) -> Response:
         """Always respond with 200, because any response shows that the process is running."""
         return Response({"status": "ok"})
 
 
-class ReadyView(EndpointView):
-    """`GET health/ready`: whether this node is in service.
-
-    Anyone may ask, because load balancers have no password.
-    """
-
-    http_method_names = ["get", "head"]
+class ReadyView(HealthView):
+    """`GET health/ready`: whether this node is in service."""
 
     def get(self, request: Request) -> Response:
         """Respond with 200 and perhaps a warning, or with 503 and the reason."""

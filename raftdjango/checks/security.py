@@ -80,7 +80,8 @@ def check_deployment(
                 "W041",
                 f"Nodes talk over plain HTTP: {', '.join(unencrypted)}. Messages are signed, not "
                 "secret.",
-                "Keep the nodes' addresses on a private network, or put TLS before them.",
+                "Keep the nodes' addresses on a private network, or use https addresses with "
+                "CERT_FILE. To make certificates: manage.py raftcerts.",
             )
         )
     if len(settings.nodes) % 2 == 0:

@@ -53,7 +53,8 @@ def _check_keys(settings: LenientSettings) -> Iterator[CheckMessage]:
             yield error("E002", f"RAFTDJANGO has an unknown key: {key!r}.", remedy)
         elif key not in settings.valid:
             # A secret's value is never shown.
-            shown = type(value).__name__ if "SECRET" in key else repr(value)
+            is_secret = "SECRET" in key or "TOKEN" in key
+            shown = f"this {type(value).__name__}" if is_secret else repr(value)
             yield error(
                 "E003",
                 f"RAFTDJANGO[{key!r}] cannot be {shown}.",

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 NAME_RULE = "letters, digits, '_', '-' and '.', at most 64, the first a letter or a digit"
+TOKEN_PATTERN = re.compile(r"[!-~]{16,}")
 MIB = 1024 * 1024
 
 
@@ -46,6 +47,13 @@ VALIDATORS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "CA_FILE": (
         lambda v: v == "" or (isinstance(v, str | Path) and Path(v).is_file()),
         "the path of a file with certificates",
+    ),
+    # Only the raftnode needs these two files, and it refuses to start without them.
+    "CERT_FILE": (lambda v: isinstance(v, str | Path), "a path"),
+    "KEY_FILE": (lambda v: isinstance(v, str | Path), "a path"),
+    "MONITORING_TOKEN": (
+        lambda v: v == "" or (_is_text(v) and bool(TOKEN_PATTERN.fullmatch(v))),
+        "random text of at least 16 ASCII characters, without spaces",
     ),
     "DATA_DIR": (lambda v: isinstance(v, str | Path) and str(v) != "", "a path"),
     "COMMIT_TIMEOUT_S": (

@@ -9,6 +9,7 @@ from raftdjango.management.formatting import UNKNOWN, format_number, format_size
 from raftdjango.ops.status import (
     Health,
     ago,
+    connection_warnings,
     long_log_warning,
     member_statuses,
     not_ready_reasons,
@@ -49,6 +50,7 @@ def format_status(alias: str, status: Mapping[str, Any], style: Style, timeout_s
                 f"(tables: {', '.join(long['tables']) or 'unknown'}); later writes wait for it"
             )
         )
+    lines += map(style.WARNING, connection_warnings(status))
     low, reason = status.get("disk_low"), status.get("not_ready_reason")
     if low and low != reason:
         lines.append(style.WARNING(f"{status.get('node')}: {low}"))

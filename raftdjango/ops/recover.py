@@ -14,7 +14,6 @@ from contextlib import closing, contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
 
-import requests
 from django.utils.translation import gettext
 
 from raftcore import align
@@ -37,6 +36,7 @@ from raftdjango.node.errors import StartRefused
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.snapshots.uploaded import UploadedFiles
+from raftdjango.node.transport.calls import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
 
@@ -107,12 +107,8 @@ def read_surviving_state(alias: str) -> SurvivingState:
 def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:
     """Refuse while another member answers: both would continue, each without the other's writes."""
     for name, address in {item for each in surviving for item in each.others.items()}:
-        with requests.Session() as session:
-            session.trust_env = False
-            try:
-                session.get(f"{address}/raft/v1/health/live", timeout=PROBE_TIMEOUT_S)
-            except requests.RequestException:
-                continue
+        if not _answers(name, address):
+            continue
         raise CommandRefused(
             gettext(
                 "Node %(name)s answers at %(address)s, so it is not gone. If a majority can be "
@@ -121,6 +117,27 @@ def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:
             )
             % {"name": name, "address": address}
         )
+
+
+def _answers(name: str, address: str) -> bool:
+    """Return whether a raftnode runs at this address. Refuse if a fault of TLS hides that."""
+    with new_session(get_settings().ca_file) as session:
+        try:
+            response = session.get(f"{address}/raft/v1/health/live", timeout=PROBE_TIMEOUT_S)
+        except OSError as error:
+            code, why = describe_failure(error)
+            if code == UNREACHABLE:
+                return False
+            raise CommandRefused(
+                gettext(
+                    "Node %(name)s may not be gone, since something answers at %(address)s, but "
+                    "%(why)s. Or stop what answers there."
+                )
+                % {"name": name, "address": address, "why": why}
+            ) from error
+    # A proxy outlives its raftnode. The raftnode's own refusals are JSON.
+    is_json = "json" in response.headers.get("Content-Type", "")
+    return is_json or response.status_code not in BAD_GATEWAY
 
 
 @contextmanager

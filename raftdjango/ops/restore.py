@@ -40,7 +40,8 @@ if TYPE_CHECKING:
 
     ProgressCallback = Callable[[int, int], None]
 
-CHUNK_BYTES = 1024 * 1024
+CHUNK_BYTES = 768 * 1024
+"""The data in one request. With its envelope it must stay below nginx's default limit, 1 MiB."""
 KEPT_MS = 24 * 3600 * 1000
 """For how long, in cluster time, members keep an uploaded file that no entry has named yet."""
 APPLY_TIMEOUT_S = 600.0

@@ -19,6 +19,9 @@ from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
 from raftdjango.file_permissions import RUN_AS_ONE
 from raftdjango.node.data_dir import why_it_ended
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.http.tls import ServerCertificate
+from raftdjango.node.transport.calls import new_session
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 
@@ -156,11 +159,12 @@ def not_ready_reasons(members: Sequence[MemberSummary], *, timeout_s: float) -> 
 
 
 def _not_ready_reason(member: MemberSummary, timeout_s: float) -> str:
-    with requests.Session() as session:
-        session.trust_env = False  # Ignore HTTP_PROXY, which is meant for the internet.
+    with new_session(get_settings().ca_file) as session:
         try:
             response = session.get(f"{member.address}/raft/v1/health/ready", timeout=timeout_s)
-            return "" if response.ok else str(response.json()["detail"])
+            return str(response.json()["detail"]) if response.status_code == 503 else ""
+        except requests.exceptions.SSLError:
+            return ""  # The raftnode meets the same fault, and `connection_warnings` names it.
         except (requests.ConnectionError, requests.Timeout):
             not_shown_yet = member.health is Health.UNKNOWN
             return gettext("its raftnode does not answer") if not_shown_yet else ""
@@ -208,6 +212,22 @@ def _peer_health(status: Mapping[str, Any], row: Mapping[str, Any], silent_ms: i
     if lag is not None and lag > LAG_ENTRIES_MAX:
         return Health.BEHIND
     return Health.GOOD
+
+
+def connection_warnings(status: Mapping[str, Any]) -> list[str]:
+    """Return what is wrong with this node's certificate, and with its calls to other nodes."""
+    settings, node = get_settings(), status.get("node")
+    try:
+        own = ServerCertificate(settings).validity().warning() if settings.speaks_tls else ""
+    except StartRefused as error:
+        own = str(error).rstrip(".")
+    # Without a leader, the reason why the node is not ready has the same text.
+    reason, faults = status.get("not_ready_reason") or "", status.get("peer_faults") or {}
+    return ([f"{node}: {own}."] if own else []) + [
+        gettext("%(node)s calls %(peer)s %(fault)s.") % {"node": node, "peer": peer, "fault": fault}
+        for peer, fault in faults.items()
+        if fault not in reason
+    ]
 
 
 def long_log_warning(members: Sequence[str]) -> str:

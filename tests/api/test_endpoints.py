@@ -149,7 +149,7 @@ class TestMessages:
             assert refusal(response) == (405, "method_not_allowed")
             response = requests.post(n2.url + "/raft/v1/health/live", timeout=10)
             assert refusal(response) == (405, "method_not_allowed")
-            assert response.headers["Allow"] == "GET, HEAD"
+            assert response.headers["Allow"] == "GET, HEAD, OPTIONS"
             still_serves(n2, n1)
 
         with_node(scenario)

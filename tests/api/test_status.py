@@ -50,6 +50,20 @@ class TestFacts:
 
         with_node(scenario)
 
+    def test_health_by_options(self) -> None:
+        """HAProxy checks with OPTIONS, and by default at the root."""
+
+        def scenario(n2: Node, n1: Caller) -> None:
+            def statuses() -> list[int]:
+                paths = ("/", "/raft/v1/health/live", "/raft/v1/health/ready")
+                return [requests.options(n2.url + path, timeout=10).status_code for path in paths]
+
+            assert statuses() == [200, 200, 503]
+            n2.group.facts = {"ready": True}
+            assert statuses() == [200, 200, 200]
+
+        with_node(scenario)
+
     @pytest.mark.parametrize("path", ["/raft/v1/default/status", "/raft/v1/metrics"])
     def test_with_a_secret_facts_are_for_staff(self, path: str, monkeypatch: Any) -> None:
         users = {"boss": User(username="boss", is_staff=True), "guest": User(username="guest")}

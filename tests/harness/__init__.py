@@ -9,6 +9,7 @@
 * `worker.py` drives a process that stands in for a web worker; `worker_main.py` runs inside it.
 * `databases.py` compares the nodes' databases row for row.
 * `servers.py` runs other programs beside a cluster, such as nginx, and `ports.py` reserves ports.
+* `encryption.py` sets up TLS and proxies with the blocks of the manual.
 * `releases.py` unpacks earlier releases, for tests of upgrades.
 * `forked.py` and `preloaded.py` make Python processes start quickly.
 """

@@ -63,6 +63,8 @@ class Cluster:
         self.django_settings = django_settings
         self.settings = {"SECRET": "what the nodes of the tests sign with", **raftdjango}
         """The part of `RAFTDJANGO` that is the same on all nodes."""
+        self.own_settings: dict[str, dict[str, Any]] = {}
+        """The keys of `RAFTDJANGO` that one node has besides, or in place of, the common ones."""
         self.nodes_setting = dict.fromkeys(self.names, self.urls)
         """The `NODES` setting of each node."""
         self.listen: dict[str, str] = {}
@@ -118,6 +120,7 @@ class Cluster:
                 "DATA_DIR": str(self.data_dir(name)),
                 **({"LISTEN": self.listen[name]} if name in self.listen else {}),
                 **self.settings,
+                **self.own_settings.get(name, {}),
             },
         }
         return os.environ | {

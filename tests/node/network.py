@@ -91,6 +91,9 @@ class MemoryTransport:
     def on_members(self) -> None:
         pass
 
+    def faults(self) -> dict[str, str]:
+        return {}
+
     def _deliver(self, to: str) -> None:
         items = self._queued.pop(to)
         peer = self._network.transports.get((self._group, to))

@@ -76,6 +76,12 @@ class SimulatedLink:
     def stop(self) -> None:
         self._runs = False
 
+    def move(self, addresses) -> None:
+        self.peer.move(addresses)
+
+    def fault(self) -> str:
+        return self.peer.fault()
+
     def send(self, item) -> None:
         if not self._queued:
             the_loop().call_soon(self.flush)

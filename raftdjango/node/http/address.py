@@ -35,7 +35,9 @@ def addresses(host: str, port: int) -> list[tuple[Any, ...]]:
 def check_address(settings: Settings) -> None:
     """Refuse a host name that resolves only to loopback, if some nodes are on other machines."""
     host, port = settings.listen_address
-    behind_proxy = not settings.listen and settings.url.startswith("https:")
+    behind_proxy = (
+        not settings.listen and settings.url.startswith("https:") and not settings.speaks_tls
+    )
     if is_loopback(host) or behind_proxy or not (here := _only_loopback(host)):
         return
     others = [urlsplit(url).hostname or "" for url in settings.nodes.values()]

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
     from raftdjango.node.http.copy_requests import CopyRequests
+    from raftdjango.node.http.tls import ServerCertificate
+    from raftdjango.node.http.wrong_logins import WrongLogins
     from raftdjango.node.members.changes import MembershipChanges
     from raftdjango.node.transport.transport import Transport
 
@@ -52,6 +54,8 @@ class Server(Protocol):
     """The parts of the `HttpServer` that views use."""
 
     node: ServedNode
+    certificate: ServerCertificate | None
+    wrong_logins: WrongLogins
 
     def on_loop(self, call: Callable[[], Any]) -> Any:
         """Run `call` on the event loop and return its result. Views run in other threads."""

@@ -2,7 +2,7 @@
 
 Views run in threads, as Django's do, and use `on_loop` for what the event loop owns. When a peer
 asks for a stream, the server hands the connection over and no longer speaks HTTP on it. The
-project's middleware is not used.
+project's middleware is not used. With a certificate, the server serves requests over TLS only.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ from rest_framework.response import Response
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.http.address import addresses, is_loopback
 from raftdjango.node.http.served import REQUEST_KEY, Switching
+from raftdjango.node.http.tls import HANDSHAKE, ServerCertificate
 from raftdjango.node.http.wire import BODY_BYTES_MAX, TooLong, next_event, read_body
+from raftdjango.node.http.wrong_logins import WrongLogins
+from raftdjango.node.resources import OPEN_FILES_RESERVED_FROM_HTTP, is_reserved
 
 if TYPE_CHECKING:
     from asyncio import StreamReader, StreamWriter
@@ -41,6 +44,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 URLCONF = "raftdjango.api.urls"
+LIVE_PATH = b"/raft/v1/health/live"
 ON_LOOP_S = 5.0
 ACCEPT_AGAIN_S = 0.5
 """The pause after `accept` has failed, most likely because no file descriptor was free."""
@@ -50,6 +54,8 @@ HEAD_BYTES_MAX = 64 * 1024
 CONNECTIONS_MAX = 512
 IDLE_S = 75.0
 """How long an open connection may wait for its next request."""
+HANDSHAKE_S = 10.0
+"""How long a client may take for the TLS handshake."""
 BODY_S = 30.0
 """How long a client may take to send the body of a request."""
 DRAIN_S = 30.0
@@ -70,6 +76,8 @@ class HttpServer:
         self.address: tuple[str, int] = ("", 0)
         self.connections: dict[asyncio.Task[None], bool] = {}
         """The task of each open connection, and whether it is handling a request."""
+        self.certificate: ServerCertificate | None = None
+        self.wrong_logins = WrongLogins()
         self._resolver = get_resolver(URLCONF)
         # Import the views now. In the first request, that would delay a heartbeat too long.
         self._resolver.check()
@@ -84,6 +92,9 @@ class HttpServer:
         """Bind the port and begin to serve, or raise `StartRefused`."""
         settings = self.node.settings
         self._loop = asyncio.get_running_loop()
+        if settings.speaks_tls:
+            self.certificate = ServerCertificate(settings)
+            self.certificate.log()
         self._listener = bind(*settings.listen_address, secret=settings.secret)
         self._listener.listen(CONNECTIONS_MAX)
         self.address = self._listener.getsockname()[:2]
@@ -138,6 +149,9 @@ class HttpServer:
             self._loop.remove_reader(self._listener)
             self._loop.call_later(ACCEPT_AGAIN_S, self._listen)
             return
+        if is_reserved(connection.fileno(), OPEN_FILES_RESERVED_FROM_HTTP):
+            connection.close()  # The log and the database need the remaining descriptors.
+            return
         connection.setblocking(False)  # noqa: FBT003
         task = self._loop.create_task(self._serve(connection))
         self.connections[task] = False
@@ -153,13 +167,29 @@ class HttpServer:
             logger.error("A connection failed.", exc_info=error)
 
     async def _serve(self, connection: socket.socket) -> None:
-        reader, writer = await asyncio.open_connection(sock=connection)
+        reader, writer = await self._open(connection)
         try:
             if not await self._serve_requests(reader, writer):
                 writer.close()
         except BaseException:
             writer.transport.abort()
             raise
+
+    async def _open(self, connection: socket.socket) -> tuple[StreamReader, StreamWriter]:
+        """Make the TLS handshake if the client begins one. Others get their refusal in HTTP."""
+        assert self._loop is not None
+        if self.certificate is None or await _first_byte(connection) != HANDSHAKE:
+            return await asyncio.open_connection(sock=connection)
+        reader = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        transport, _ = await self._loop.connect_accepted_socket(
+            lambda: protocol,
+            connection,
+            ssl=self.certificate.context(),
+            ssl_handshake_timeout=HANDSHAKE_S,
+            ssl_shutdown_timeout=LINGER_S,
+        )
+        return reader, asyncio.StreamWriter(transport, protocol, reader, self._loop)
 
     async def _serve_requests(self, reader: StreamReader, writer: StreamWriter) -> bool:
         """Answer a connection's requests. Return True if another protocol has taken it over."""
@@ -177,7 +207,7 @@ class HttpServer:
                 self.connections[task] = True
                 async with asyncio.timeout(BODY_S):
                     body = await read_body(http, reader, writer, head)
-                response = await self._respond(head, body)
+                response = await self._respond(head, body, writer)
             except (h11.RemoteProtocolError, TooLong, TimeoutError) as error:
                 if head is None and isinstance(error, TimeoutError):
                     return False
@@ -197,15 +227,21 @@ class HttpServer:
 
     # -- views ---------------------------------------------------------------------------------
 
-    async def _respond(self, head: h11.Request, body: bytes) -> HttpResponse:
+    async def _respond(self, head: h11.Request, body: bytes, writer: StreamWriter) -> HttpResponse:
+        if self.certificate is not None and writer.get_extra_info("sslcontext") is None:
+            detail = f"This node speaks TLS only. Call it at {self.node.settings.url}."
+            return refusal(HTTPStatus.BAD_REQUEST, "tls_required", detail)
         if len(self.connections) > CONNECTIONS_MAX:
             detail = f"This node serves {CONNECTIONS_MAX} connections; try later."
             return refusal(HTTPStatus.SERVICE_UNAVAILABLE, "busy", detail)
         path, _, query = head.target.partition(b"?")
+        if head.method == b"OPTIONS" and path == b"/":
+            path = LIVE_PATH  # This is HAProxy's health check, unless it is given a path.
         environ = {
             "REQUEST_METHOD": head.method.decode("ascii"),
             "PATH_INFO": unquote_to_bytes(path).decode("latin-1"),
             "QUERY_STRING": query.decode("latin-1"),
+            "REMOTE_ADDR": (writer.get_extra_info("peername") or ("",))[0],
             "wsgi.input": BytesIO(),  # `_view` sets the body directly.
             REQUEST_KEY: self,
         }
@@ -214,7 +250,7 @@ class HttpServer:
             if b"_" not in name:  # In the environ, an underscore could not be told from a hyphen.
                 environ[key if key == "CONTENT_TYPE" else f"HTTP_{key}"] = value.decode("latin-1")
         environ["CONTENT_LENGTH"] = str(len(body))
-        has_password = str(environ.get("HTTP_AUTHORIZATION", "")).startswith("Basic")
+        has_password = str(environ.get("HTTP_AUTHORIZATION", "")).lower().startswith("basic")
         pool = self._password_pool if has_password else self._pool
         assert self._loop is not None
         return await self._loop.run_in_executor(pool, self._view, environ, body)
@@ -274,6 +310,20 @@ def _encode(http: h11.Connection, response: HttpResponse, head: h11.Request | No
     if isinstance(response, Response):
         response.data = None
     return encoded
+
+
+async def _first_byte(connection: socket.socket) -> bytes:
+    """Return the first byte that the client sends, and leave it unread. Without one return b""."""
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection, is_readable.set)
+    try:
+        async with asyncio.timeout(HANDSHAKE_S):
+            await is_readable.wait()
+        return connection.recv(1, socket.MSG_PEEK)
+    except OSError:
+        return b""
+    finally:
+        loop.remove_reader(connection)
 
 
 async def _linger(reader: StreamReader, writer: StreamWriter) -> None:

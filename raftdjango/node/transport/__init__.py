@@ -4,5 +4,6 @@
 * `links.py` queues the messages for one peer, and keeps the connections to it open.
 * `stream.py` sends frames over one such connection.
 * `calls.py` makes signed HTTP requests: to open a stream, or as a fallback.
+* `lookup.py` resolves a peer's host name.
 * `batches.py` encodes messages, and `signing.py` signs and verifies requests.
 """

@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import socket
+import os
 import ssl
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -23,9 +22,13 @@ from google.protobuf.message import DecodeError
 from requests.adapters import HTTPAdapter
 
 from raftcore.errors import Malformed
+from raftdjango.node.http.tls import UnusableFile, client_context, explain
 from raftdjango.node.http.wire import exchange
+from raftdjango.node.sockets import sending_at_once
 from raftdjango.node.transport.batches import decode_batch
+from raftdjango.node.transport.lookup import HostLookup
 from raftdjango.node.transport.signing import RESPONSE_HEADER
+from raftdjango.node.transport.stream import SILENT
 from raftdjango.wire.peer_pb2 import Batch, CopyPart, Join
 
 if TYPE_CHECKING:
@@ -43,6 +46,10 @@ ATTEMPTS = 3
 """How often a request is sent at most. It is repeated when the peer has a new boot id."""
 UNREACHABLE = "unreachable"
 """The failure code for a peer that did not respond at all."""
+NO_STREAM = "no_stream"
+"""The code with which a peer refuses a request for a stream that came without `Upgrade`."""
+BAD_GATEWAY = (502, 503, 504)
+"""The statuses with which proxies say that the server behind them does not answer."""
 SECONDS_PER_MEBIBYTE = 2.0
 """A request's timeout grows by this much with its size. Entries cannot cross a slower network."""
 CONNECT_S = 2.0
@@ -71,29 +78,39 @@ class Peer:
     """The state that all connections to one peer share: its URL, its boot id and its failures."""
 
     def __init__(
-        self, node_id: str, addresses: Sequence[str], path: str, *, ca_file: str = ""
+        self,
+        node_id: str,
+        addresses: Sequence[str],
+        path: str,
+        *,
+        ca_file: str = "",
+        certified_host: str | None = None,
     ) -> None:
-        """`addresses` are the URLs at which the peer may be reached, the most likely one first."""
+        """`addresses` are the URLs at which the peer may be reached, the most likely one first.
+
+        `certified_host` is the host that its certificate must name, by default that of the URL.
+        """
         self.node_id = node_id
-        self.ca_file = str(ca_file) or certifi.where()
+        self.ca_file = ca_file
+        self.certified_host = certified_host
         self._addresses = tuple(address.rstrip("/") for address in addresses)
         self.url = self._addresses[0]
         """The address that is in use now."""
         self.path = path
         self.boot = b""
-        self._failures: dict[str, str] = {}
+        self._lookups: dict[tuple[str, int], HostLookup] = {}
+        self._failures: dict[tuple[str, str], tuple[str, str]] = {}
+        """The code and the text of the last failure, by lane and URL."""
         self._has_logged = False
 
-    @property
-    def host(self) -> str:
-        """The value of the `Host` header."""
-        return self.url.partition("://")[2].partition("/")[0]
-
-    def move(self, addresses: Sequence[str]) -> None:
-        """Replace the peer's addresses. If they have changed, start again with the first."""
+    def move(self, addresses: Sequence[str]) -> bool:
+        """Replace the peer's addresses. If they differ, begin with the first and return True."""
         moved = tuple(address.rstrip("/") for address in addresses)
-        if moved != self._addresses:
-            self._addresses, self.url = moved, moved[0]
+        if moved == self._addresses:
+            return False
+        self._addresses, self.url = moved, moved[0]
+        self._failures = {key: was for key, was in self._failures.items() if key[1] in moved}
+        return True
 
     def try_next_address(self, url: str) -> None:
         """Switch to the peer's next address, unless `url` is no longer the one in use."""
@@ -101,22 +118,38 @@ class Peer:
             place = self._addresses.index(url) + 1
             self.url = self._addresses[place % len(self._addresses)]
 
+    def lookup(self, host: str, port: int) -> HostLookup:
+        """Return the look-up of a host, which all connections to this peer share."""
+        return self._lookups.setdefault((host, port), HostLookup(host, port))
+
     def note_response(self, lane: str) -> None:
         """Record that the peer responded on a lane. Log it on first contact and on recovery."""
         if self._has_logged and not self._failures:
             return
         self._has_logged = True
-        self._failures.pop(lane, None)
+        self._failures = {key: was for key, was in self._failures.items() if key[0] != lane}
         if not self._failures:
             logger.info("Peer %s (%s) answers.", self.node_id, self.url)
 
-    def note_failure(self, lane: str, code: str, why: str) -> None:
-        """Record a failure or a refusal on a lane. Log it unless this code is already recorded."""
-        self._has_logged = True
-        is_new = code not in self._failures.values()
-        self._failures[lane] = code
-        if is_new:
-            logger.warning("Peer %s (%s): %s", self.node_id, self.url, why)
+    def note_failure(self, lane: str, code: str, why: str, url: str = "") -> None:
+        """Record a failure or a refusal on a lane. Log it unless it is already recorded.
+
+        `url` is the address that failed, by default the one in use.
+        """
+        self._has_logged, url = True, url or self.url
+        known = [was[0] for key, was in self._failures.items() if key[1] == url]
+        self._failures[lane, url] = code, why
+        if code not in known:
+            logger.warning("Peer %s (%s): %s", self.node_id, url, why)
+
+    def fault(self) -> str:
+        """Describe what is wrong with the connections, unless the peer is merely not there."""
+        faults = {
+            url: why
+            for (_, url), (code, why) in self._failures.items()
+            if code not in (UNREACHABLE, SILENT)
+        }
+        return "; ".join(f"at {url}: {why.rstrip('.')}" for url, why in faults.items())
 
 
 class Reply(NamedTuple):
@@ -150,7 +183,7 @@ class SignedRequest:
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
             # Anyone could have sent an unsigned response, so it is only good for the log.
-            raise CallRefused(f"http_{status}", _describe(status, content))
+            raise _unsigned_refusal(status, content)
         peer = self._peer
         envelope = self._signer.verify_response(
             status, self._path, header, content, request=self.envelope
@@ -191,12 +224,52 @@ def _json(content: bytes) -> dict[str, Any]:
     return fields if isinstance(fields, dict) else {}
 
 
-def _describe(status: int, content: bytes) -> str:
-    detail = str(_json(content).get("detail", ""))[:500] or "something that is no raftnode's answer"
-    return f"answered {status}, unsigned: {detail}"
+def _unsigned_refusal(status: int, content: bytes) -> CallRefused:
+    detail = str(_json(content).get("detail", ""))[:500]
+    if status in BAD_GATEWAY and not detail:
+        return CallRefused(UNREACHABLE, f"not reachable (its proxy answers {status})")
+    if status == 400 and b"HTTPS" in content and not detail:
+        # nginx and Caddy say this in words of their own.
+        detail = "This port speaks TLS only. Call it at an https address."
+    detail = detail or "something that is no raftnode's answer"
+    return CallRefused(f"http_{status}", f"answered {status}, unsigned: {detail}")
+
+
+def describe_failure(error: OSError) -> tuple[str, str]:
+    """Return a code and a text for a failed connection. The code is `UNREACHABLE` unless it is a
+    fault of TLS.
+    """
+    # `requests` wraps the system's error several times.
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, UnusableFile | ssl.SSLError):
+        error = cause if isinstance(cause, OSError) else error
+        is_wrapper = type(cause).__module__.startswith(("requests", "urllib3"))
+        cause = (cause.__cause__ or cause.__context__) if is_wrapper else None
+    if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        return UNREACHABLE, "not reachable (it closed the connection)"
+    if cause is not None:
+        why = explain(cause) if isinstance(cause, ssl.SSLError) else str(cause)
+        return why, why
+    # asyncio's text omits that a connection was refused.
+    is_of_system = error.errno is not None and error.errno > 0
+    why = os.strerror(error.errno or 0) if is_of_system else error.strerror or str(error)
+    return UNREACHABLE, f"not reachable ({why or type(error).__name__})"
 
 
 # -- POST ------------------------------------------------------------------------------------------
+
+
+def new_session(ca_file: str, certified_host: str | None = None) -> requests.Session:
+    """Return a session for calling a node. The arguments are those of `Peer`."""
+    session = requests.Session()
+    session.trust_env = False  # Ignore HTTP_PROXY, which is meant for the internet.
+    session.verify = str(ca_file) or certifi.where()
+    session.headers.clear()
+    adapter = HTTPAdapter(pool_maxsize=1, max_retries=0)
+    adapter.poolmanager.connection_pool_kw["server_hostname"] = certified_host
+    for scheme in ("http://", "https://"):
+        session.mount(scheme, adapter)
+    return session
 
 
 class PostClient:
@@ -206,12 +279,7 @@ class PostClient:
         self._timeout_s = timeout_s
         self._peer = peer
         self._signer = signer
-        self._session = requests.Session()
-        self._session.trust_env = False
-        self._session.verify = peer.ca_file
-        self._session.headers.clear()
-        for scheme in ("http://", "https://"):
-            self._session.mount(scheme, HTTPAdapter(pool_maxsize=1, max_retries=0))
+        self._session = new_session(peer.ca_file, peer.certified_host)
 
     def stop(self) -> None:
         """Close the connection, as soon as a request in flight has ended."""
@@ -266,13 +334,30 @@ async def open_stream(
     peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
 ) -> OpenedStream:
     """Ask a peer for a stream, or raise `CallRefused`, `SignatureRefused` or `OSError`."""
-    path = f"{peer.path}/{lane}"
+    try:
+        return await _ask_for_stream(peer, lane, signer, identity, batch)
+    except CallRefused as refusal:
+        if refusal.code != NO_STREAM:
+            raise
+    # HAProxy removes the header `Upgrade` from a request that has a body. The peer has read the
+    # batch by now, so ask again without it.
+    return await _ask_for_stream(peer, lane, signer, identity, b"")
+
+
+async def _ask_for_stream(
+    peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
+) -> OpenedStream:
+    # The peer's other lane may switch to another address meanwhile.
+    path, url = f"{peer.path}/{lane}", urlsplit(peer.url)
+    host, is_tls = url.hostname or "", url.scheme == "https"
+    found = await peer.lookup(host, url.port or (443 if is_tls else 80)).addresses()
+    tls = client_context(peer.ca_file) if is_tls else None
     for _ in range(ATTEMPTS):
         async with asyncio.timeout(CONNECT_S):
-            reader, writer = await _connect(peer.url, peer.ca_file)
+            reader, writer = await _connect(found, tls, host)
             try:
                 request = SignedRequest(peer, signer, identity, batch, path)
-                headers = {"Host": peer.host, "Connection": "Upgrade", "Upgrade": PROTOCOL}
+                headers = {"Host": url.netloc, "Connection": "Upgrade", "Upgrade": PROTOCOL}
                 head = h11.Request(
                     method="POST",
                     target=path,
@@ -291,24 +376,22 @@ async def open_stream(
     raise CallRefused("stale_boot", "it keeps changing its boot id")
 
 
-async def _connect(url: str, ca_file: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def _connect(
+    found: list[Any], tls: ssl.SSLContext | None, host: str
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to the first of the host's IP addresses that responds. Some may drop all packets."""
-    parts = urlsplit(url)
-    tls, host = parts.scheme == "https", parts.hostname or ""
-    port = parts.port or (443 if tls else 80)
-    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     connection = await start_connection(found, happy_eyeballs_delay=OTHER_ADDRESS_S)
     try:
-        return await asyncio.open_connection(
-            sock=connection,
-            ssl=_tls_context(ca_file) if tls else None,
-            server_hostname=host if tls else None,
-        )
+        reader, writer = await asyncio.open_connection(sock=connection)
     except BaseException:
         connection.close()
         raise
-
-
-@lru_cache(maxsize=2)
-def _tls_context(ca_file: str) -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=ca_file)
+    if tls is not None:
+        # Once TLS has begun, the transport below it is out of reach.
+        plain = sending_at_once(writer.transport)
+        try:
+            await writer.start_tls(tls, server_hostname=host)
+        except BaseException:
+            plain.abort()
+            raise
+    return reader, writer

@@ -6,12 +6,19 @@ Threads and management commands use it. It is independent of the raftnode's own 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 import requests
 
 from raftdjango.node.bootstrap.decisions import configured_identity
 from raftdjango.node.data_dir import open_identity
-from raftdjango.node.transport.calls import CallRefused, Peer, PostClient
+from raftdjango.node.transport.calls import (
+    UNREACHABLE,
+    CallRefused,
+    Peer,
+    PostClient,
+    describe_failure,
+)
 from raftdjango.node.transport.signing import PeerIdentity, SignatureRefused, Signer
 from raftdjango.node.transport.transport import copy_path
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
@@ -47,16 +54,22 @@ class CopyClients:
 
         This machine's own node is called at its listening address, which bypasses any proxy.
         """
-        if name == self._settings.node_id:
-            host, port = self._settings.listen_address
+        settings, certified_host = self._settings, None
+        if name == settings.node_id:
+            host, port = settings.listen_address
             host = LOOPBACK_FOR_WILDCARD.get(host, host)
-            addresses = [f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"]
+            scheme = "https" if settings.speaks_tls else "http"
+            addresses = [
+                f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+            ]
+            certified_host = urlsplit(settings.url).hostname
         else:
-            addresses = [self._settings.nodes.get(name, ""), *addresses]
+            addresses = [settings.nodes.get(name, ""), *addresses]
         known = list(dict.fromkeys(address for address in addresses if address))
         if not known:
             raise OSError("its address is not known")
-        peer = Peer(name, known, copy_path(self._group), ca_file=self._settings.ca_file)
+        path = copy_path(self._group)
+        peer = Peer(name, known, path, ca_file=settings.ca_file, certified_host=certified_host)
         return CopyClient(peer, self._signer, self._sender)
 
 
@@ -72,19 +85,24 @@ class CopyClient:
     def ask(self, part: CopyPart) -> CopyPart:
         """Send a request and return the answer. Raise `OSError` on any failure."""
         request = Batch(copy=part).SerializeToString()
+        failures = []
         for _ in range(ATTEMPTS if self._has_answered else FIRST_ATTEMPTS):
             try:
                 answer = self._caller.post(request, self._sender).copy
-            except requests.RequestException:
-                self._peer.try_next_address(self._peer.url)
-                continue
+            except requests.RequestException as error:
+                failures.append(describe_failure(error))
             except (CallRefused, SignatureRefused) as error:
-                raise OSError(str(error)) from error
-            self._has_answered = True
-            if answer is None or answer.refusal:
-                raise OSError(answer.refusal if answer else "its answer is none")
-            return answer
-        raise OSError("does not answer")
+                if isinstance(error, SignatureRefused) or error.sender is not None:
+                    raise OSError(str(error)) from error
+                failures.append((error.code, error.detail))
+            else:
+                self._has_answered = True
+                if answer is None or answer.refusal:
+                    raise OSError(answer.refusal if answer else "its answer is none")
+                return answer
+            self._peer.try_next_address(self._peer.url)
+        faults = dict.fromkeys(why.rstrip(".") for code, why in failures if code != UNREACHABLE)
+        raise OSError("; ".join(faults) or "does not answer")
 
     def close(self) -> None:
         """Close the connection."""

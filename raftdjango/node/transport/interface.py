@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from raftcore.messages import Message
     from raftcore.types import NodeId
-    from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts
+    from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts, StuckEntry
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +25,7 @@ class Forward:
 
 
 if TYPE_CHECKING:
-    PeerItem = Message | Forward | ForwardAnswer | MemberFacts | LockMessage
+    PeerItem = Message | Forward | ForwardAnswer | MemberFacts | LockMessage | StuckEntry
 
 
 class PeerTransport(Protocol):
@@ -45,6 +45,9 @@ class PeerTransport(Protocol):
 
     def on_members(self) -> None:
         """Adapt to a change of the members or their addresses."""
+
+    def faults(self) -> dict[str, str]:
+        """Return why calls fail, by the name of each peer that is not merely down."""
 
     async def start(self) -> None:
         """Connect to the peers."""

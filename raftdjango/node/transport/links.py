@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import random
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Protocol
@@ -32,7 +31,13 @@ from raftcore.messages import (
 )
 from raftdjango.node.bootstrap.decisions import PeerRefused
 from raftdjango.node.transport.batches import OVERHEAD_BYTES, cut, encode_batch, size_of
-from raftdjango.node.transport.calls import UNREACHABLE, CallRefused, PostClient, open_stream
+from raftdjango.node.transport.calls import (
+    NO_STREAM,
+    CallRefused,
+    PostClient,
+    describe_failure,
+    open_stream,
+)
 from raftdjango.node.transport.signing import SignatureRefused, frame_keys
 from raftdjango.node.transport.stream import PeerStream
 from raftdjango.wire.peer_pb2 import LockMessage, MemberFacts
@@ -67,6 +72,7 @@ BATCH_BYTES = 256 * 1024
 """The size up to which items are put into one batch. A larger item is sent in pieces."""
 POST_S = 3.0
 """How long a lane uses POST requests before it tries to open a stream again."""
+SLOW_REQUESTS = "no stream can be opened, so messages travel in single requests, which is slower"
 STABLE_S = 1.0
 """A connection that lasts this long counts as working, and resets the backoff for reconnecting."""
 
@@ -120,6 +126,16 @@ class PeerLink:
         for lane in self.lanes.values():
             lane.stop()
 
+    def move(self, addresses: Sequence[str]) -> None:
+        """Take the peer's present addresses, and leave one that is no longer its first."""
+        if self.peer.move(addresses):
+            for lane in self.lanes.values():
+                lane.follow_move()
+
+    def fault(self) -> str:
+        """Describe why this node has no streams to the peer, unless the peer is merely down."""
+        return "" if self.control.outgoing and self.entries.outgoing else self.peer.fault()
+
     def accept_stream(self, request: Envelope, lane: str, writer: asyncio.StreamWriter) -> None:
         """Give a stream that the peer has opened to the lane that it names."""
         if lane in self.lanes:
@@ -171,6 +187,8 @@ class Lane:
         self._jitter = random.Random()  # noqa: S311 - spreads retries, guards nothing
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[None] | None = None
+        self._url = ""
+        """The address that `_task` has called last."""
         self._queue: list[PeerItem] = []
         self._queue_bytes = 0
         self._posted: list[PeerItem] = []
@@ -196,6 +214,14 @@ class Lane:
         for stream in (self.outgoing, self.incoming):
             if stream is not None:
                 stream.end()
+
+    def follow_move(self) -> None:
+        """Connect anew if the peer has another address now. The old one may be without TLS."""
+        if self._loop is not None and self._task is not None and self._url != self._peer.url:
+            self._task.cancel()
+            if self.outgoing is not None:
+                self.outgoing.end()
+            self.start(self._loop)
 
     # -- out -----------------------------------------------------------------------------------
 
@@ -266,11 +292,11 @@ class Lane:
         loop = asyncio.get_running_loop()
         failures = 0
         while True:
-            began, url = loop.time(), self._peer.url
+            began, self._url = loop.time(), self._peer.url
             try:
                 await self._connect_and_serve()
             except Exception as error:
-                self._on_failure(error, url)
+                self._on_failure(error)
             failures = 0 if loop.time() - began > STABLE_S else failures + 1
             ceiling = min(self._backoff_s_max, 0.01 * 2 ** min(failures, 10))
             await asyncio.sleep(ceiling * self._jitter.uniform(0.5, 1.0))
@@ -286,10 +312,12 @@ class Lane:
                 self._owner.introduction(),
             )
         except CallRefused as refusal:
-            # A release without streams answers 404, and some proxies block the upgrade.
-            if refusal.code != "no_stream" and not refusal.code.startswith("http_4"):
+            # A release without streams answers 404, and some proxies block the upgrade. After 401
+            # the peer would refuse the signature of any other request, too.
+            code = refusal.code
+            if code == "http_401" or (code != NO_STREAM and not code.startswith("http_4")):
                 raise
-            await self._send_by_post()
+            await self._send_by_post(refusal)
             return
         self.outgoing = self._new_stream(opened.sender, frame_keys(opened.request))
         self._outgoing_ended.clear()
@@ -339,20 +367,23 @@ class Lane:
 
     # -- POST ----------------------------------------------------------------------------------
 
-    async def _send_by_post(self) -> None:
+    async def _send_by_post(self, why: CallRefused) -> None:
         """Send the queued items in POST requests for `POST_S` seconds."""
         loop = asyncio.get_running_loop()
         until = loop.time() + POST_S
         caller = PostClient(self._post_timeout_s, self._peer, self._signer)
         thread = ThreadPoolExecutor(1, f"raft-post-{self._peer.node_id}")
         try:
+            # Send no rows to this address before the peer has answered there.
+            empty = encode_batch([], bootstrap_nodes=self._bootstrap_nodes)
+            await loop.run_in_executor(thread, caller.post, empty, self._owner.identity)
+            self._peer.note_failure(self.name, NO_STREAM, f"{SLOW_REQUESTS}: {why}", self._url)
             while loop.time() < until:
                 if self._queue:
                     for batch in self._next_batches():
                         reply = await loop.run_in_executor(
                             thread, caller.post, batch, self._owner.identity
                         )
-                        self._peer.note_response(self.name)
                         self._owner.deliver(reply.sender, reply.items)
                     self._posted = []
                 else:
@@ -372,25 +403,28 @@ class Lane:
 
     # -- failures ------------------------------------------------------------------------------
 
-    def _on_failure(self, error: Exception, url: str) -> None:
+    def _on_failure(self, error: Exception) -> None:
         """Log why the peer cannot be reached, and report the unsent items as undelivered.
 
         The queue is kept if the peer's own stream can carry it. Raft repeats what is lost.
         """
         match error:
             case CallRefused(code=code, detail=detail, sender=sender):
-                if sender is not None and sender.cluster:
+                if sender is None:
+                    # A proxy has answered, another program, or the peer in the wrong scheme.
+                    self._peer.try_next_address(self._url)
+                elif sender.cluster:
                     self._owner.refused(sender, error)
             case SignatureRefused(code=code, detail=detail) | PeerRefused(code=code, detail=detail):
                 pass
             case OSError():
-                code, detail = UNREACHABLE, f"not reachable ({_reason(error)})"
-                self._peer.try_next_address(url)
+                code, detail = describe_failure(error)
+                self._peer.try_next_address(self._url)
             case _:
                 # The lane must survive any error, or the peer would be cut off for good.
                 logger.error("Peer %s: a batch was dropped.", self._peer.node_id, exc_info=error)
                 code, detail = "error", "a batch was dropped, see above"
-        self._peer.note_failure(self.name, code, detail)
+        self._peer.note_failure(self.name, code, detail, self._url)
         lost, self._posted = self._posted, []
         if self.incoming is None:
             lost += self._queue
@@ -398,10 +432,3 @@ class Lane:
             self._owner.gone(self._peer.node_id)
         if lost:
             self._owner.undelivered(self._peer.node_id, lost)
-
-
-def _reason(error: OSError) -> str:
-    """Describe a socket error briefly. asyncio's text omits that a connection was refused."""
-    if error.errno is not None and error.errno > 0:
-        return os.strerror(error.errno)
-    return error.strerror or str(error) or type(error).__name__

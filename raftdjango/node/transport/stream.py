@@ -41,6 +41,8 @@ SIGNED_HEADER = Struct(">IQ")
 """The part of the header that the MAC covers."""
 FRAME_BYTES_MAX = 512 * 1024
 """The size of the largest batch in one frame."""
+SILENT = "silent"
+"""The code of a stream that has ended because nothing arrived."""
 SILENT_TICKS_MAX = 4
 """A stream ends after this many keepalive intervals without a byte from the peer."""
 
@@ -151,7 +153,7 @@ class PeerStream(asyncio.Protocol):
         self._schedule_tick()
         self._silent_ticks += 1
         if self._silent_ticks > SILENT_TICKS_MAX:
-            self.end("silent", "nothing is heard from it")
+            self.end(SILENT, "nothing is heard from it")
         elif self.is_writable and not self._has_written:
             self.write(b"")
         self._has_written = False

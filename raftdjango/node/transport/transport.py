@@ -124,7 +124,7 @@ class Transport:
             self._assemblies.pop(name, None)
         for name in [name for name in members if name != self.identity.node_id]:
             if (link := self._links.get(name)) is not None:
-                link.peer.move(self.roster.addresses(name))
+                link.move(self.roster.addresses(name))
                 continue
             peer = Peer(
                 name, self.roster.addresses(name), self._path, ca_file=self._settings.ca_file
@@ -133,6 +133,10 @@ class Transport:
             self._links[name] = link
             if self._loop is not None:
                 link.start(self._loop)
+
+    def faults(self) -> dict[str, str]:
+        """Return why calls fail, by the name of each peer that is not merely down."""
+        return {name: why for name, link in self._links.items() if (why := link.fault())}
 
     # -- out -----------------------------------------------------------------------------------
 

@@ -1,0 +1,111 @@
+"""`raftcerts` makes certificates that nodes accept, and never loses a key."""
+
+from __future__ import annotations
+
+import ssl
+import sys
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from raftdjango.conf import Settings
+from raftdjango.node.http.tls import ServerCertificate, client_context
+
+NODES = {"n1": "https://10.0.0.1:7001", "n2": "https://App2.example:7001", "n3": "http://[::1]:1"}
+
+
+@pytest.fixture
+def folder(tmp_path: Path, settings: Any) -> Path:
+    folder = tmp_path / "tls"
+    settings.RAFTDJANGO = {"NODE_ID": "a laptop", "NODES": NODES, "CA_FILE": folder / "ca.crt"}
+    return folder
+
+
+def raftcerts(*arguments: object) -> str:
+    printed = StringIO()
+    call_command("raftcerts", *map(str, arguments), stdout=printed)
+    return printed.getvalue()
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def days_left(folder: Path, name: str) -> int:
+    """Return for how long peers accept a node's certificate, by the strictest rules."""
+    ca_file, cert_file, key_file = (
+        str(folder / f) for f in ("ca.crt", f"{name}.crt", f"{name}.key")
+    )
+    client_context(ca_file).verify_flags |= ssl.VERIFY_X509_STRICT
+    node = Settings(name, NODES, ca_file=ca_file, cert_file=cert_file, key_file=key_file)
+    validity = ServerCertificate(node).validity()
+    assert not validity.fault
+    return round(validity.seconds_left() / 86400)
+
+
+def test_one_command_makes_all_files(folder: Path) -> None:
+    assert f"{folder}/n2.crt: for app2.example, valid until" in raftcerts(folder)
+    assert [days_left(folder, name) for name in NODES] == [1825] * 3
+    assert len(contents(folder)) == 8
+    assert {path.stat().st_mode & 0o777 for path in folder.glob("*.key")} == {0o600}
+
+
+def test_a_second_run_renews_and_adds_but_keeps_keys_and_authority(folder: Path) -> None:
+    raftcerts(folder, "n1", "n2")
+    before = contents(folder)
+    raftcerts(folder, "n2", "n3", "--days", 30000)
+    changed = {name for name, text in contents(folder).items() if before.get(name) != text}
+    assert changed == {"n2.crt", "n3.crt", "n3.key"}
+    assert days_left(folder, "n2") == 20 * 365, "no longer than the authority"
+
+
+@pytest.mark.parametrize(
+    ("file", "source", "said"),
+    [
+        ("ca.key", None, "but not its key"),
+        ("ca.crt", None, "n1.crt was not signed by"),
+        ("ca.key", "other/ca.key", "is not the key of"),
+        ("ca.key", "tls/ca.crt", "is no EC or RSA key"),
+        ("n3.crt", "other/n3.crt", "n3.crt was not signed by"),
+        ("n3.crt", "tls/n3.key", "is no certificate"),
+    ],
+)
+def test_files_that_do_not_belong_together_are_left_alone(
+    folder: Path, file: str, source: str | None, said: str
+) -> None:
+    raftcerts(folder)
+    raftcerts(folder.with_name("other"))
+    (folder / file).unlink()
+    if source:
+        (folder / file).write_bytes((folder.parent / source).read_bytes())
+    before = contents(folder)
+    with pytest.raises(CommandError, match=said):
+        raftcerts(folder)
+    assert contents(folder) == before
+
+
+@pytest.mark.parametrize(
+    ("nodes", "arguments", "said"),
+    [
+        (NODES, ["n4"], "Add 'n4' to"),
+        (NODES, ["--days=0"], "between 1 and"),
+        ({"n1": "10.0.0.1"}, [], "is invalid"),
+        ({"../n1": NODES["n1"]}, [], "is invalid"),
+        ({"CA": NODES["n1"]}, [], "those of the authority"),
+    ],
+)
+def test_wrong_usage(folder: Path, settings: Any, nodes: Any, arguments: Any, said: str) -> None:
+    settings.RAFTDJANGO = {"NODES": nodes}
+    with pytest.raises(CommandError, match=said):
+        raftcerts(folder, *arguments)
+    assert not folder.exists()
+
+
+def test_without_cryptography(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "raftdjango.ops.certificates", raising=False)
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    with pytest.raises(CommandError, match="pip install cryptography"):
+        raftcerts(folder)

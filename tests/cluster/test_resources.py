@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import resource
+import signal
 import socket
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -71,3 +74,29 @@ def test_workers_beyond_the_hard_limit_are_refused_and_the_others_go_on(tmp_path
         wait_until(lambda: cluster.status("n1"), "the node")
         cluster.worker("n1").call("create_item", "after")
         assert early.call("items") == {"before": 0, "after": 0}
+
+
+@pytest.mark.parametrize("is_http", [False, True])
+def test_a_burst_of_connections_never_takes_the_last_descriptors(tmp_path, is_http):
+    limit = 2 * OPEN_FILES_RESERVED
+    with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30) as cluster:
+        # Linux doubles its table of descriptors when one is needed beyond it, and never shrinks it.
+        start(cluster, limit + 8, limit + 8)
+        early = cluster.worker("n1")
+        early.call("migrate")
+        early.call("create_item", "before")
+        url = urlsplit(cluster.urls["n1"])
+        with ExitStack() as idle:
+            cluster.signal(signal.SIGSTOP)
+            if is_http:
+                for _ in range(limit + 50):
+                    idle.enter_context(socket.create_connection((url.hostname, url.port)))
+            else:
+                connect(cluster, limit + 50, idle)
+            cluster.signal(signal.SIGCONT)
+            # The log has to open a new segment for this.
+            early.call("large_block", "meanwhile", 20, 1024 * 1024)
+        status = Path(f"/proc/{cluster.nodes['n1'].pid}/status").read_text()
+        assert f"FDSize:\t{limit}\n" in status
+        wait_until(lambda: cluster.status("n1"), "the node")
+        cluster.assert_quiet_logs()

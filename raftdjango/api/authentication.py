@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from hmac import compare_digest
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 from rest_framework.authentication import (
@@ -15,7 +16,7 @@ from rest_framework.authentication import (
 )
 from rest_framework.exceptions import AuthenticationFailed, Throttled
 
-from raftdjango.api.errors import unknown_group
+from raftdjango.api.errors import RequestRefused, unknown_group
 from raftdjango.node.http.served import REQUEST_KEY
 from raftdjango.node.transport.signing import SCHEME, SignatureRefused
 
@@ -50,12 +51,15 @@ class Monitor:
 
 
 def find_group(request: HttpRequest, name: str) -> ServedGroup:
-    """Return the named group of the node that serves the request, or raise a 404 error."""
-    groups = request.META[REQUEST_KEY].node.groups
-    try:
-        return groups[name]  # type: ignore[no-any-return]
-    except KeyError:
-        raise unknown_group(name, list(groups)) from None
+    """Return the named group of the node that serves the request, or raise a 404 or 503 error."""
+    node = request.META[REQUEST_KEY].node
+    if (group := node.groups.get(name)) is not None:
+        return group  # type: ignore[no-any-return]
+    if (standby := node.standbys.get(name)) is not None:
+        # Only what is wrong: what it waits for would quote this answer of other damaged nodes.
+        detail = f"It is being healed, since {standby.repair.need.why}."
+        raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
+    raise unknown_group(name, list(node.groups))
 
 
 def group_of_request(request: Request) -> ServedGroup:

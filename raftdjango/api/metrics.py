@@ -36,6 +36,8 @@ LOCK_COUNTERS = {
 FLAGS = {
     "ready": "1 while this node serves the group's database.",
     "disk_low": "1 while a disk that this node writes to is nearly full, or full.",
+    "damage": "1 while files of this node are damaged, and the node is out of service.",
+    "healed": "1 if this raftnode has healed damaged files since it started.",
     "differs": (
         "1 while this node's database differs from the others', and the node is out of service."
     ),

@@ -100,7 +100,9 @@ class EndpointView(APIView):
         """Return the status of each group of this node."""
         node = self.server.node
         status: dict[str, dict[str, Any]] = self.server.on_loop(
-            lambda: {name: group.status() for name, group in node.groups.items()}
+            lambda: {
+                name: each.status() for name, each in [*node.groups.items(), *node.standbys.items()]
+            }
         )
         return status
 

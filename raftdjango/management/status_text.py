@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 def format_status(alias: str, status: Mapping[str, Any], style: Style, timeout_s: float) -> str:
     """Return the text of `raftctl status`: this node's indexes and warnings, then the members."""
+    if not status.get("members") and status.get("damage"):
+        # The raftnode cannot open the group, so it knows nothing else.
+        return style.ERROR(f"{status['node']} is not ready: {status['damage']}")
     leader = status.get("leader") or "none at the moment: writes wait"
     lines = [
         f"cluster {status.get('cluster_id') or 'not formed yet'}, group {group_of(alias)}",
@@ -51,6 +54,8 @@ def format_status(alias: str, status: Mapping[str, Any], style: Style, timeout_s
             )
         )
     lines += map(style.WARNING, connection_warnings(status))
+    if healed := status.get("healed"):
+        lines.append(style.WARNING(f"{status.get('node')} has {healed}"))
     low, reason = status.get("disk_low"), status.get("not_ready_reason")
     if low and low != reason:
         lines.append(style.WARNING(f"{status.get('node')}: {low}"))

@@ -5,6 +5,7 @@
     DATA_DIR/ended                   why the last raftnode failed; removed by the next start
     DATA_DIR/<group>/identity.json   node id, group, incarnation, cluster id
     DATA_DIR/<group>/log/            the Raft log
+    DATA_DIR/<group>/progress        how far log and database have come: see healing/marks.py
     DATA_DIR/<group>/node.sock       the worker socket
 
 The incarnation is a random number that is drawn when the folder is created. A folder that was wiped
@@ -18,11 +19,12 @@ import fcntl
 import json
 import os
 import sys
+import zlib
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import LogLost, StartRefused
 
 ENDED = "ended"
 FORMAT = 1
@@ -107,15 +109,13 @@ def check_socket_path(path: Path) -> None:
 def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
     """Read the folder's identity, or create one for a new folder.
 
-    Raise `StartRefused` if the folder belongs to another node or group.
+    Raise `StartRefused` if the folder belongs to another node or group, and `LogLost` if the
+    identity is damaged.
     """
     path = group_dir / "identity.json"
     if not path.exists():
         if any(group_dir.glob("log/*")):
-            raise StartRefused(
-                f"{path} is missing beside a log. Put it back from where the rest of the folder "
-                "came from; without it this node could vote twice."
-            )
+            raise LogLost(f"its file {path} is missing beside a log", group_dir)
         identity = Identity(group, node_id, os.urandom(INCARNATION_BYTES))
         group_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_identity(group_dir, identity)
@@ -145,16 +145,14 @@ def write_identity(group_dir: Path, identity: Identity) -> None:
     """Replace the identity file atomically and durably."""
     path = group_dir / "identity.json"
     temporary = path.with_suffix(".new")
-    text = json.dumps(
-        {
-            "format": FORMAT,
-            "group": identity.group,
-            "node_id": identity.node_id,
-            "incarnation": identity.incarnation.hex(),
-            "cluster_id": identity.cluster_id.hex(),
-        },
-        indent=1,
-    )
+    fields = {
+        "format": FORMAT,
+        "group": identity.group,
+        "node_id": identity.node_id,
+        "incarnation": identity.incarnation.hex(),
+        "cluster_id": identity.cluster_id.hex(),
+    }
+    text = json.dumps({**fields, "checksum": _checksum(fields)}, indent=1)
     with temporary.open("w", encoding="utf-8") as file:
         file.write(text + "\n")
         file.flush()
@@ -180,6 +178,9 @@ def sync_folder(folder: Path) -> None:
 def _read_identity(path: Path) -> Identity:
     try:
         fields = json.loads(path.read_text(encoding="utf-8"))
+        # Earlier releases wrote no checksum.
+        if "checksum" in fields and fields.pop("checksum") != _checksum(fields):
+            raise ValueError("its checksum is wrong")
         if fields["format"] != FORMAT:
             raise StartRefused(
                 f"{path} has format {fields['format']}; this release knows {FORMAT}. "
@@ -191,9 +192,9 @@ def _read_identity(path: Path) -> Identity:
             incarnation=bytes.fromhex(fields["incarnation"]),
             cluster_id=bytes.fromhex(fields["cluster_id"]),
         )
-    except (ValueError, KeyError, TypeError) as error:
-        raise StartRefused(
-            f"{path} cannot be read ({error}). Without it this node could vote twice: move "
-            f"{path.parent.parent} and the database file away, and let this machine join anew: "
-            "manage.py raftnode --join."
-        ) from error
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise LogLost(f"its file {path} cannot be read ({error})", path.parent) from error
+
+
+def _checksum(fields: object) -> int:
+    return zlib.crc32(json.dumps(fields, sort_keys=True).encode())

@@ -2,15 +2,63 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
 
 class StartRefused(Exception):
     """The raftnode cannot start. The message says what is wrong and what to do about it."""
 
 
-class DatabaseIncomplete(StartRefused):
+class NeedsCopy(StartRefused):
+    """A group's files are unusable, and the other members can replace them.
+
+    The message is for a node that knows no other member.
+    """
+
+    def __init__(self, text: str, why: str, index_min: int = 0) -> None:
+        super().__init__(text)
+        self.why = why
+        """What is wrong, as a clause that begins with "its"."""
+        self.index_min = index_min
+        """The oldest applied index from which the log can continue a database."""
+
+
+class DatabaseIncomplete(NeedsCopy):
     """Entries are missing between the database's applied index and the first entry of the log."""
 
     def __init__(self, text: str, index_min: int) -> None:
-        super().__init__(text)
-        self.index_min = index_min
-        """The oldest applied index from which the log can continue a database."""
+        super().__init__(text, "its database is lost, or ends before its log begins", index_min)
+
+
+class DatabaseDamaged(NeedsCopy):
+    """SQLite cannot read the database."""
+
+    def __init__(self, database: Path, finding: str, index_min: int) -> None:
+        why = f"its database is damaged ({finding})"
+        super().__init__(f"This node cannot go on: {why}. {self.remedy(database)}.", why, index_min)
+
+    @staticmethod
+    def remedy(database: Path) -> str:
+        """Return what the operator of a cluster's only node can do."""
+        return (
+            f"No other member is known that could give it a copy, so {database} was left as it "
+            "is. Stop the raftnode and the workers, move that file away with its -wal and -shm, "
+            "and start the raftnode: it makes the database anew from the log, or says how to go "
+            "on from a backup"
+        )
+
+
+class LogLost(NeedsCopy):
+    """The log or the identity is damaged, so this node may have forgotten votes and entries."""
+
+    def __init__(self, why: str, group_dir: Path) -> None:
+        super().__init__(
+            f"This node cannot go on: {why}. No other member is known that could give it a copy, "
+            "so its files were left as they are. To go on from what they hold, run: manage.py "
+            f"raftctl recover. If that cannot read the log, move {group_dir / 'log'} away first. "
+            "If the cluster has other members, just add them to RAFTDJANGO['NODES'].",
+            why,
+        )

@@ -3,7 +3,8 @@
 Either all groups start or none does. The node runs until it is asked to stop or a group fails. A
 clean stop hands leadership over, lets pending writes finish and closes the logs. A full disk does
 not end the node: it reopens the group when there is space again. It also reopens a group whose
-database has to be replaced with another member's snapshot.
+database has to be replaced with another member's snapshot. A group whose files are damaged is
+healed while the others run, and a `Standby` answers for it.
 """
 
 from __future__ import annotations
@@ -11,17 +12,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from contextlib import closing
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from raftdjango.applier import Locked, open_database
+from raftdjango.applier import Locked
 from raftdjango.node.data_dir import DataDirLock
-from raftdjango.node.errors import DatabaseIncomplete, StartRefused
+from raftdjango.node.errors import DatabaseIncomplete, LogLost, NeedsCopy, StartRefused
 from raftdjango.node.group import Group
+from raftdjango.node.healing.history import HealingHistory
+from raftdjango.node.healing.repair import Repair
+from raftdjango.node.healing.standby import Standby
 from raftdjango.node.health.free_space import is_full, is_writable
 from raftdjango.node.http.server import HttpServer
-from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.leadership_transfer import balance_leaders
 from raftdjango.node.snapshots.receive import SnapshotReceiver
 from raftdjango.node.startup import open_group
@@ -30,7 +33,7 @@ from raftdjango.node.transport.transport import Transport
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
     from pathlib import Path
 
     from raftdjango.conf import Settings
@@ -58,12 +61,16 @@ class RaftNode:
         self.databases = dict(databases)
         self._join = join
         self.groups: dict[str, Group] = {}
+        self.standbys: dict[str, Standby] = {}
+        """What answers for each group that is missing from `groups`, because it is being healed."""
         self.failure = ""
         """Why the node had to stop; empty unless it has failed."""
         self._lock = DataDirLock(settings.data_dir)
         self._http = self._make_http_server()
         self._reopening: dict[str, asyncio.Task[None]] = {}
         """The tasks that are reopening a group, by the group's name."""
+        self._first_ready: dict[str, asyncio.Future[None]] = {}
+        self._histories = {name: HealingHistory(name, settings.node_id) for name in databases}
         self._stop = asyncio.Event()
         self._hurry = asyncio.Event()
 
@@ -78,8 +85,13 @@ class RaftNode:
             self._lock.acquire()
             on_locked()
             for name, database in self.databases.items():
-                opened.append(await self._open(name, database))
-                self._add(opened[-1])
+                self._first_ready[name] = asyncio.get_running_loop().create_future()
+                try:
+                    opened.append(await self._open(name, database))
+                except NeedsCopy as need:
+                    self._add_standby(name, need)
+                else:
+                    self._add(opened[-1])
             await self._http.start()
             for group in self.groups.values():
                 await group.start()
@@ -88,18 +100,20 @@ class RaftNode:
             if isinstance(error, OSError | sqlite3.Error):
                 raise StartRefused(f"{error}. DATA_DIR is {self.settings.data_dir}.") from error
             raise
+        for name in self.standbys:
+            self._begin(name, self._heal(name))
         logger.info(
             "raftnode %s started: %s, groups %s, data in %s",
             self.settings.node_id,
             self.settings.url,
-            ", ".join(sorted(self.groups)),
+            ", ".join(sorted(self.databases)),
             self.settings.data_dir,
         )
 
     async def run(self, *, on_ready: Callable[[], None] = lambda: None) -> None:
         """Serve until asked to stop, then stop. Call `on_ready` once every group has been ready."""
         self._balance()
-        ready = asyncio.gather(*(group.readiness.first_ready for group in self.groups.values()))
+        ready = asyncio.gather(*self._first_ready.values())
         ready.add_done_callback(lambda done: on_ready() if _succeeded(done) else None)
         try:
             await self._stop.wait()
@@ -142,24 +156,18 @@ class RaftNode:
         await asyncio.gather(stopping, hurry, return_exceptions=True)
 
     async def _open(self, name: str, database: Path) -> OpenedGroup:
-        """Open a group, and first fetch a snapshot if its log cannot complete its database."""
+        """Open a group, and first join its cluster if this machine is to do that."""
         try:
             return open_group(self.settings, name, database, join=self._join is not None)
         except DatabaseIncomplete as incomplete:
-            with closing(open_database(database, for_applier=False)) as connection:
-                members = read_members(connection)
-            if len(self.settings.nodes) == 1 and len(members) <= 1:
+            if incomplete.index_min or len(self.settings.nodes) == 1:
                 raise
-            index_min = incomplete.index_min
-            join = None if index_min else self._join
-            snapshot = SnapshotReceiver(
-                self.settings, name, database, index_min=index_min, join=join, members=members
-            )
+        snapshot = SnapshotReceiver(self.settings, name, database, join=self._join)
         if not await self._fetch(snapshot):
             raise StartRefused(
                 "The raftnode was told to stop before it had a copy of the database."
             )
-        await self._install(snapshot, database)
+        await self._install(snapshot.install, database)
         return open_group(self.settings, name, database)
 
     async def _fetch(self, snapshot: SnapshotReceiver) -> bool:
@@ -171,13 +179,11 @@ class RaftNode:
         finally:
             stopping.cancel()
 
-    async def _install(
-        self, snapshot: SnapshotReceiver, database: Path, applied_index: int = 0
-    ) -> None:
-        """Replace the database with the snapshot, waiting while another program locks it."""
+    async def _install(self, install: Callable[[], None], database: Path) -> None:
+        """Replace the database with a snapshot, waiting while another program locks it."""
         while True:
             try:
-                return await asyncio.to_thread(snapshot.install, applied_index)
+                return await asyncio.to_thread(install)
             except Locked as error:
                 why = f"A copy cannot replace {database}: another program keeps its write lock"
                 if self._stop.is_set():
@@ -186,7 +192,20 @@ class RaftNode:
 
     def _begin_reopening(self, name: str, index_min: int | None) -> None:
         if name not in self._reopening and not self._stop.is_set():
-            self._reopening[name] = asyncio.ensure_future(self._reopen(name, index_min))
+            self._begin(name, self._reopen(name, index_min))
+
+    def _begin(self, name: str, opening: Awaitable[None]) -> None:
+        """Run the one task that may close and open this group. If it fails, so does the node."""
+
+        async def run() -> None:
+            try:
+                await opening
+            except Exception as error:
+                self._fail(f"Group {name} could not be opened anew: {error}")
+            finally:
+                del self._reopening[name]
+
+        self._reopening[name] = asyncio.ensure_future(run())
 
     async def _reopen(self, name: str, index_min: int | None) -> None:
         """Close a running group and open it again. `index_min` says which database it gets:
@@ -197,45 +216,54 @@ class RaftNode:
         """
         old = self.groups[name]
         snapshot: SnapshotReceiver | None = None
-        try:
-            if index_min is not None:
-                join = None if index_min else Join(url=self.settings.url, if_expected=True)
-                snapshot = SnapshotReceiver(
-                    self.settings,
-                    name,
-                    old.opened.database,
-                    index_min=index_min,
-                    join=join,
-                    members=old.roster.members.values(),
-                )
+        if index_min is not None:
+            if old.state.database_damage and not await self._histories[name].pause(self._stop):
+                return
+            # If the identity is damaged, opening the group will find that, too.
+            with suppress(LogLost):
+                snapshot = self._make_receiver(old, index_min)
                 if not await self._fetch(snapshot):
                     return
-            elif not all(
-                [await asyncio.to_thread(is_writable, each) for each in old.faults.folders]
-            ):
-                return
-            await old.close()
-            if not await old.wait_for_database(self._stop):
-                return
+        elif not all([await asyncio.to_thread(is_writable, each) for each in old.faults.folders]):
+            return
+        await old.close()
+        if not await old.wait_for_database(self._stop):
+            return
+        try:
             while not await self._replace_group(old, snapshot) and not self._stop.is_set():
                 await old.wait_for_free_space(self._stop)
-        except Exception as error:
-            self._fail(f"Group {name} could not be opened anew: {error}")
-        finally:
-            del self._reopening[name]
+        except NeedsCopy as need:
+            self._add_standby(name, need)
+            await self._heal(name)
+            return
         if snapshot is not None and snapshot.is_too_old:
-            self.groups[name].verifier.resync()
+            asyncio.get_running_loop().call_soon(self.groups[name].verifier.resync)
+
+    def _make_receiver(self, old: Group, index_min: int) -> SnapshotReceiver:
+        snapshot = SnapshotReceiver(
+            self.settings,
+            old.state.name,
+            old.opened.database,
+            index_min=index_min,
+            join=None if index_min else Join(url=self.settings.url, if_expected=True),
+            members=old.roster.members.values(),
+        )
+        old.state.copy_waits_for = snapshot.waits_for
+        return snapshot
 
     async def _replace_group(self, old: Group, snapshot: SnapshotReceiver | None) -> bool:
         """Start a new group in place of a closed one. Return False if the disk is full."""
-        name, database = old.state.name, old.opened.database
+        name, database, damage = old.state.name, old.opened.database, old.state.database_damage
         try:
             if snapshot is not None:
-                await self._install(snapshot, database, old.opened.applier.state.applied_index)
-            group = self._add(open_group(self.settings, name, database))
-            group.readiness.first_ready = old.readiness.first_ready
-            group.state.is_from_copy = snapshot is not None and not snapshot.is_too_old
-            await group.start()
+                applied_index = old.opened.applier.state.applied_index
+                install = partial(snapshot.install, applied_index, is_damaged=bool(damage))
+                await self._install(install, database)
+            is_from_copy = snapshot is not None and not snapshot.is_too_old
+            opened = open_group(self.settings, name, database)
+            if snapshot is not None and is_from_copy and (damage or snapshot.kept):
+                self._histories[name].on_healed(damage or "its database is damaged", snapshot.kept)
+            await self._add(opened, is_from_copy=is_from_copy).start()
         except Exception as error:
             if not any(is_full(error, folder) for folder in old.faults.folders):
                 raise
@@ -244,13 +272,53 @@ class RaftNode:
             return False
         return True
 
-    def _add(self, opened: OpenedGroup) -> Group:
+    def _add_standby(self, name: str, need: NeedsCopy) -> None:
+        """Put a `Standby` in a group's place, or raise `need` if no other member can help."""
+        repair = Repair(self.settings, name, self.databases[name], need)
+        self.standbys[name] = Standby(self.settings, name, repair)
+        self.groups.pop(name, None)
+
+    async def _heal(self, name: str) -> None:
+        """Replace the files of a group that has a `Standby`, and start the group."""
+        standby, history = self.standbys[name], self._histories[name]
+        database, index_min = self.databases[name], 0
+        with suppress(OSError):  # Creating the socket needs space on the disk.
+            await standby.worker_socket.start()
+        try:
+            while True:
+                repair = standby.repair
+                history.on_damage(repair.reason)
+                if not await history.pause(self._stop) or not await self._fetch(repair.snapshot):
+                    return
+                try:
+                    await self._install(repair.install, database)
+                    if not repair.snapshot.is_too_old:
+                        opened = open_group(self.settings, name, database)
+                        break
+                    need, index_min = repair.need, repair.applied_index
+                except NeedsCopy as next_need:
+                    need = next_need
+                except Exception as error:
+                    if not is_full(error, self.settings.data_dir):
+                        raise
+                    need = repair.need  # The next download begins by waiting for space.
+                standby.repair = Repair(self.settings, name, database, need, index_min=index_min)
+        finally:
+            await standby.worker_socket.stop()
+        history.on_healed(repair.need.why, *repair.kept)
+        del self.standbys[name]
+        await self._add(opened, is_from_copy=True).start()
+
+    def _add(self, opened: OpenedGroup, *, is_from_copy: bool = False) -> Group:
         self.groups[opened.name] = group = Group(
             opened,
             transport=partial(self._make_transport, opened),
             fail_node=self._fail,
             reopen=partial(self._begin_reopening, opened.name),
         )
+        group.readiness.first_ready = self._first_ready[opened.name]
+        group.state.is_from_copy = is_from_copy
+        group.state.healed = self._histories[opened.name].last
         return group
 
     def _make_http_server(self) -> HttpServer:

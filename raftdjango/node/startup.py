@@ -6,25 +6,31 @@ to this node.
 
 from __future__ import annotations
 
+import errno
 import logging
 import random
 import sqlite3
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcore import Config, Membership, RaftCore
 from raftcore.errors import InvariantViolation
-from raftcore.storage.errors import StorageError
+from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.node.bootstrap.decisions import Roster
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
-from raftdjango.node.errors import DatabaseIncomplete, StartRefused
+from raftdjango.node.errors import DatabaseDamaged, DatabaseIncomplete, LogLost, StartRefused
+from raftdjango.node.healing.aside import is_lost, set_database_aside
+from raftdjango.node.healing.marks import MarksFile, check_log_end, read_marks
 from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.startup_checks import check_state, save_stop_index
+from raftdjango.node.verify.divergence_marker import mark_lost_commits
+from raftdjango.sql.integrity import describe, may_be_damage
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,6 +58,7 @@ class OpenedGroup:
     node_id: str
     """This node's id in Raft."""
     store: WriteAheadLog
+    marks: MarksFile
     connection: sqlite3.Connection
     applier: Applier
     core: RaftCore
@@ -84,6 +91,7 @@ class OpenedGroup:
             except OSError as error:
                 logger.warning("How far %s is was not noted: %s", self.database, error)
         self.store.close()
+        self.marks.close()
         if not is_applying:
             self.connection.close()
 
@@ -92,14 +100,14 @@ def open_group(settings: Settings, name: str, database: Path, *, join: bool = Fa
     """Open a group's log and database, or raise `StartRefused`.
 
     With `join`, an empty log and database raise `DatabaseIncomplete`: the node must fetch a
-    snapshot from an existing cluster instead of bootstrapping a new one.
+    snapshot from an existing cluster instead of bootstrapping a new one. Damaged files raise
+    another kind of `NeedsCopy`.
     """
     group_dir = settings.group_dir(name)
     identity = open_identity(group_dir, group=name, node_id=settings.node_id)
-    try:
-        store = WriteAheadLog.open(group_dir / "log")
-    except (StorageError, OSError) as error:
-        raise StartRefused(f"The log of group {name} cannot be used: {error}") from error
+    if identity.cluster_id and not any(group_dir.glob("log/*.wal")):
+        raise LogLost(f"its log in {group_dir / 'log'} is lost", group_dir)
+    store = open_log(group_dir)
     try:
         return _open_with_log(store, settings, database, identity, join=join)
     except BaseException:
@@ -107,19 +115,45 @@ def open_group(settings: Settings, name: str, database: Path, *, join: bool = Fa
         raise
 
 
+def open_log(group_dir: Path) -> WriteAheadLog:
+    """Open a group's log. Raise `LogLost` unless it has all that was written to it."""
+    try:
+        store = WriteAheadLog.open(group_dir / "log")
+    except LogDamaged as error:
+        why = f"its log is damaged ({error.path}, offset {error.offset}: {error.what})"
+        raise LogLost(why, group_dir) from error
+    except (StorageError, OSError) as error:
+        if getattr(error.__cause__, "errno", None) == errno.EIO:
+            raise LogLost(f"its log cannot be read ({error.__cause__})", group_dir) from error
+        raise StartRefused(f"The log of group {group_dir.name} cannot be used: {error}") from error
+    try:
+        check_log_end(group_dir, store.position)
+    except BaseException:
+        store.close()
+        raise
+    return store
+
+
 def _open_with_log(
     store: WriteAheadLog, settings: Settings, database: Path, identity: Identity, *, join: bool
 ) -> OpenedGroup:
     name = identity.group
     group_dir = settings.group_dir(name)
-    try:
-        connection = open_database(database)
-        waiting = partial(applier_waits, group_dir)
-        applier = Applier(connection, waiting=waiting, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
-        applier.prepare()
-    except (sqlite3.Error, EnvironmentFault) as error:
-        raise StartRefused(f"Database file {database} cannot be used: {error}") from error
-    try:
+    if identity.cluster_id and is_lost(database):
+        kept = set_database_aside(database)
+        rest = f" What was left of it is kept as {kept}-wal." if kept else ""
+        logger.warning("Group %s: the database file %s is lost.%s", name, database, rest)
+    with ExitStack() as on_error:
+        try:
+            connection = on_error.enter_context(closing(open_database(database)))
+            waiting = partial(applier_waits, group_dir)
+            applier = Applier(connection, waiting=waiting, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
+            applier.prepare()
+            members = read_members(connection)
+        except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
+            if identity.cluster_id and may_be_damage(error):
+                raise DatabaseDamaged(database, describe(error), store.first_index - 1) from error
+            raise StartRefused(f"Database file {database} cannot be used: {error}") from error
         if join and not store.last_index and not applier.state.applied_index:
             raise DatabaseIncomplete(
                 f"Group {name} has to join a cluster, and RAFTDJANGO['NODES'] names no other "
@@ -127,10 +161,9 @@ def _open_with_log(
                 0,
             )
         check_state(database, applier.state, identity, store, group_dir)
-        members = read_members(connection)
         bound = [each.node_id for each in members if each.incarnation == identity.incarnation]
         node_id = bound[0] if bound else settings.node_id
-        return OpenedGroup(
+        opened = OpenedGroup(
             name=name,
             settings=settings,
             database=database,
@@ -141,19 +174,42 @@ def _open_with_log(
             applier=applier,
             node_id=node_id,
             core=_make_core(settings, node_id, store, applier.state.applied_index),
-            roster=Roster(
-                name,
-                settings.node_id,
-                settings.nodes,
-                identity.incarnation,
-                memory=group_dir / "peers.json",
-            ),
+            roster=_make_roster(settings, identity),
             state=applier.state,
             members=members,
+            marks=_take_over_marks(database, group_dir, applier.state.applied_index),
         )
-    except BaseException:
-        connection.close()
-        raise
+        on_error.pop_all()
+        return opened
+
+
+def _make_roster(settings: Settings, identity: Identity) -> Roster:
+    path = settings.group_dir(identity.group) / "peers.json"
+    try:
+        return Roster(
+            identity.group, settings.node_id, settings.nodes, identity.incarnation, memory=path
+        )
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise LogLost(f"its file {path} cannot be read ({error})", path.parent) from error
+
+
+def _take_over_marks(database: Path, group_dir: Path, applied_index: int) -> MarksFile:
+    """Open the marks for writing. Have a database compared that has lost commits in no crash."""
+    last = read_marks(group_dir)
+    if last.is_of_this_boot and 0 < applied_index < last.applied_index:
+        # SQLite skips a damaged `-wal` from the damage on, although the file may have pages of
+        # the skipped commits already.
+        logger.warning(
+            "%s shows entry %d, and has shown entry %d: its -wal file was damaged or removed. The "
+            "node applies the log again, and compares the database with the other nodes'.",
+            database,
+            applied_index,
+            last.applied_index,
+        )
+        mark_lost_commits(group_dir)
+    marks = MarksFile(group_dir)
+    marks.note_applied(applied_index)
+    return marks
 
 
 def _make_core(

@@ -2,8 +2,8 @@
 
 A database that is behind the end of the log is fine: the node applies the rest. If the database is
 missing or ends before the log begins, another member's snapshot replaces it. A database that is
-ahead of the log, or belongs to another cluster, is refused: either it or the log was lost or
-restored, and only the operator knows which.
+ahead of the log shows that the log has lost entries. One that belongs to another cluster, or to a
+data directory that is new, is refused: only the operator knows which is misplaced.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING
 from raftdjango.client.local_database import not_adopted
 from raftdjango.file_permissions import first_inaccessible, this_user, why_inaccessible
 from raftdjango.node.data_dir import check_socket_path, sync_folder
-from raftdjango.node.errors import DatabaseIncomplete, StartRefused
+from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartRefused
+from raftdjango.node.healing.aside import is_lost
 from raftdjango.node.http.address import check_address
+from raftdjango.sql.integrity import may_be_damage
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -38,7 +40,7 @@ def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> N
     for name, database in databases.items():
         check_socket_path(settings.socket_path(name))
         check_rights(settings.group_dir(name), database)
-        check_file(database)
+        check_file(database, has_identity=(settings.group_dir(name) / "identity.json").exists())
 
 
 def check_rights(group_dir: Path, database: Path) -> None:
@@ -56,25 +58,29 @@ def check_rights(group_dir: Path, database: Path) -> None:
             )
 
 
-def check_file(path: Path) -> None:
-    """Refuse a database file that has tables but was never adopted by a cluster."""
+def check_file(path: Path, *, has_identity: bool = False) -> None:
+    """Refuse a database file that has tables but was never adopted by a cluster.
+
+    If this node `has_identity`, it may be a member, which can heal a damaged file.
+    """
     if not path.parent.is_dir():
         raise StartRefused(
             f"The folder of database file {path} does not exist. Make it, or correct "
             "NAME in DATABASES."
         )
     try:
-        problem = not_adopted(path)
-    except sqlite3.Error as error:
+        # SQLite would delete the `-wal` beside an empty file.
+        problem = "" if is_lost(path) else not_adopted(path)
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        if has_identity and may_be_damage(error):
+            return
         raise StartRefused(f"Database file {path} cannot be read: {error}.") from error
     if problem:
         raise StartRefused(problem)
 
 
-def check_state(
-    path: Path, state: AppliedState, identity: Identity, log: LogReader, group_dir: Path
-) -> None:
-    """Refuse a database that does not fit the identity and the log in the data directory."""
+def check_owner(path: Path, state: AppliedState, identity: Identity, group_dir: Path) -> None:
+    """Refuse a database of another group or cluster."""
     if state.group_name and state.group_name != identity.group:
         raise StartRefused(
             f"Database file {path} belongs to group {state.group_name!r}, and {group_dir} to group "
@@ -86,6 +92,13 @@ def check_state(
             f"cluster {identity.cluster_id.hex()}. Correct NAME in DATABASES or "
             "RAFTDJANGO['DATA_DIR']."
         )
+
+
+def check_state(
+    path: Path, state: AppliedState, identity: Identity, log: LogReader, group_dir: Path
+) -> None:
+    """Refuse a database that does not fit the identity and the log in the data directory."""
+    check_owner(path, state, identity, group_dir)
     stop_index = _read_stop_index(group_dir)
     if 0 < state.applied_index < stop_index:
         raise StartRefused(
@@ -108,23 +121,25 @@ def check_state(
             "members, just add them to RAFTDJANGO['NODES']: this node then copies their database.",
             index_min,
         )
-    if state.applied_index > log.last_index:
-        lost = (
-            f"{group_dir} is new, so the log was lost or DATA_DIR points elsewhere"
-            if not log.last_index
-            else "the log was restored from an older copy, or lost its end"
-        )
-        raise StartRefused(
-            f"Database file {path} is applied up to index {state.applied_index}, beyond the end of "
-            f"the log at {log.last_index}: {lost}. Bring the newer log back. If it is gone for "
-            f"good, move {path} and {group_dir} away and start with: manage.py raftnode --join."
-        )
     index = state.applied_index
-    if index >= log.first_index and log.term(index) != state.applied_term:
+    if index > log.last_index and not identity.cluster_id:
         raise StartRefused(
-            f"Database file {path} was applied up to index {index} in term {state.applied_term}, "
-            f"where the log has term {log.term(index)}: one of the two was restored from another "
-            "cluster or an older copy. Bring back the pair that belongs together."
+            f"Database file {path} is applied up to index {index}, beyond the end of the log at "
+            f"{log.last_index}: {group_dir} is new, so the log was lost or DATA_DIR points "
+            f"elsewhere. Bring the log back. If it is gone for good, move {path} and {group_dir} "
+            "away and start with: manage.py raftnode --join."
+        )
+    if index > log.last_index:
+        raise LogLost(
+            f"its log was restored from an older copy, or lost its end (it ends at entry "
+            f"{log.last_index}, and the database has applied entry {index})",
+            group_dir,
+        )
+    if index >= log.first_index and log.term(index) != state.applied_term:
+        raise LogLost(
+            f"its log was restored from an older copy (it has entry {index} in term "
+            f"{log.term(index)}, and the database has applied one of term {state.applied_term})",
+            group_dir,
         )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
@@ -11,6 +11,8 @@ from raftdjango.entries import member_name
 from raftdjango.node.raft.loop import monotonic_ms
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftcore import RaftCore
 
 
@@ -44,6 +46,14 @@ class GroupState:
     """Whether the group was reopened because another member's snapshot replaced the database."""
     applier_fault: str = ""
     """The error that stopped the applier; empty while it runs."""
+    damage: str = ""
+    """While files may be damaged: what is wrong, and what the node does about it or waits for."""
+    database_damage: str = ""
+    """What is wrong with the database, once that is certain. A snapshot then gets a new file."""
+    copy_waits_for: Callable[[], str] = field(default=lambda: "")
+    """Says why no member has given the snapshot that this node is asking for."""
+    healed: str = ""
+    """What this raftnode has last healed in the group, and where it keeps the damaged files."""
     disk_low: str = ""
     """A warning while the disk of the log or of the database is nearly full; otherwise empty."""
     disk_full: str = ""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import Settings
 from raftdjango.node.bootstrap.decisions import Roster
+from raftdjango.node.healing.standby import Standby
 from raftdjango.node.http.server import HttpServer
 from raftdjango.node.transport.transport import Transport
 
@@ -65,6 +66,7 @@ class Node:
     groups: dict[str, Group]
     server: HttpServer = None  # type: ignore[assignment]
     roster: Roster = None  # type: ignore[assignment]
+    standbys: dict[str, Standby] = field(default_factory=dict)
 
     @property
     def group(self) -> Group:

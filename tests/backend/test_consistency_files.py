@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from django.db import connection, transaction
 
-from raftdjango.backends.sqlite3 import fresh_reads
+from raftdjango.backends.sqlite3 import database_file, fresh_reads
+from raftdjango.backends.sqlite3.database_file import DatabaseFile
 from raftdjango.consistency import at_least, bounded, linearizable
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import transaction_mode
@@ -68,7 +69,8 @@ def test_a_connection_to_a_file_that_is_gone_says_so(
 ) -> None:
     assert balance() == 0
     with monkeypatch.context() as patch:
-        patch.setattr(fresh_reads, "_identity", lambda path: (0, 0))
+        patch.setattr(DatabaseFile, "_present_identity", lambda file: (0, 0))
+        patch.setattr(database_file, "local_state", lambda path: None)
         with linearizable(), pytest.raises(ClusterUnavailable, match="removed or replaced"):
             balance()
     connection.close_if_unusable_or_obsolete()
@@ -81,12 +83,14 @@ def test_a_connection_to_a_file_that_is_gone_says_so(
 def test_a_lasting_connection_to_a_replaced_file_is_closed_between_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(database_file, "TRUSTED_S", 0)
+    connection.close()
     connection.ensure_connection()
     connection.close_at = None
     connection.close_if_unusable_or_obsolete()
     assert connection.connection is not None
     with monkeypatch.context() as patch:
-        patch.setattr(fresh_reads, "_identity", lambda path: (0, 0))
+        patch.setattr(DatabaseFile, "_present_identity", lambda file: (0, 0))
         connection.close_if_unusable_or_obsolete()
     assert connection.connection is None
 

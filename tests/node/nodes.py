@@ -132,7 +132,8 @@ class Cluster:
 
     def status(self, name: str) -> dict[str, Any]:
         """A node's status, asked on its loop."""
-        return self.thread.call(self.nodes[name].groups[GROUP].status)
+        node = self.nodes[name]
+        return self.thread.call(lambda: (node.groups.get(GROUP) or node.standbys[GROUP]).status())
 
     def leader(self, among: Iterable[str] | None = None) -> str:
         """Wait until the running nodes agree on a leader among them, and all are ready."""

@@ -159,9 +159,12 @@ IDENTITY = Identity("g", "n1", b"i" * 16, CLUSTER)
 @pytest.mark.parametrize(
     ("found", "log", "words"),
     [
-        (state(3, 1, CLUSTER, "g"), log_of(), "is new, so the log was lost"),
         (state(3, 1, CLUSTER, "g"), log_of(1, 1), "restored from an older copy, or lost its end"),
-        (state(2, 1, CLUSTER, "g"), log_of(1, 2), "in term 1, where the log has term 2"),
+        (
+            state(2, 1, CLUSTER, "g"),
+            log_of(1, 2),
+            "entry 2 in term 2, and the database has applied one",
+        ),
         (state(1, 1, b"d" * 16, "g"), log_of(1), "belongs to cluster 6464"),
         (state(1, 1, CLUSTER, "h"), log_of(1), "belongs to group 'h'"),
     ],

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -145,14 +144,15 @@ def test_ended_in_the_middle_it_begins_anew(
     notes.write(40)
     real = getattr(of, step)
 
-    def end(*arguments: Any) -> None:
-        real(*arguments)
+    def end(*arguments: Any, **options: Any) -> None:
+        real(*arguments, **options)
         raise StartRefused("ended here")
 
     with monkeypatch.context() as patch:
         patch.setattr(of, step, end)
-        with pytest.raises(StartRefused, match="ended here"):
-            cluster.start("n3")
+        cluster.start("n3")
+        wait_until(lambda: "ended here" in cluster.nodes["n3"].failure, "the raftnode to end")
+        cluster.crash("n3")
     if step == "install":
         # The power went as well, and took what was not synced.
         cluster.lose_database("n3")
@@ -210,20 +210,10 @@ def test_without_a_peer_it_waits_until_it_is_told_to_stop(
     for name in cluster.names:
         cluster.crash(name)
     cluster.lose_database("n3")
-    errors: list[BaseException] = []
-
-    def start() -> None:
-        try:
-            cluster.start("n3")
-        except StartRefused as refusal:
-            errors.append(refusal)
-
-    thread = threading.Thread(target=start)
-    thread.start()
+    cluster.start("n3")
     wait_until(lambda: "n2 does not give this machine" in caplog.text, "both to be asked")
-    cluster.thread.call(cluster.nodes["n3"].request_stop)
-    thread.join(30)
-    assert "was told to stop" in str(errors[0])
+    assert "waits (n1: it does not answer" in cluster.status("n3")["not_ready_reason"]
+    cluster.crash("n3")
     cluster.start("n1", "n2", "n3")
     cluster.leader()
     assert_equal(cluster, notes)

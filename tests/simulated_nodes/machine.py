@@ -159,6 +159,7 @@ class Machine:
             group.uploads.close()
             group.snapshots.close()
             group.opened.store.close()
+            group.opened.marks.close()
             group.opened.connection.close()
         if self.node is not None:
             self.node._lock.release()

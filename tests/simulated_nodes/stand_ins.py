@@ -20,6 +20,7 @@ from raftcore.storage.wal import WriteAheadLog
 from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
 from raftdjango.node import group, process, startup
+from raftdjango.node.healing import marks
 from raftdjango.node.snapshots import receive
 from raftdjango.node.transport import copy_client, transport
 from tests.node.network import NoHttpServer
@@ -127,9 +128,8 @@ def installed(rng: random.Random):
     put(transport, "PeerLink", SimulatedLink)
     put(receive, "PostClient", BlockingCalls)
     put(copy_client, "PostClient", BlockingCalls)
-    log = SimpleNamespace(open=_open_log)
-    put(startup, "WriteAheadLog", log)
-    put(receive, "WriteAheadLog", log)
+    put(startup, "WriteAheadLog", SimpleNamespace(open=_open_log))
+    put(marks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
     try:
         yield
     finally:

@@ -6,6 +6,7 @@ changed, rolls it back and proposes it, and `commit()` returns once this machine
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from pathlib import Path
 from sqlite3 import OperationalError as DriverError
@@ -15,13 +16,14 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
 from django.db.backends.sqlite3 import base as sqlite3
 from django.db.backends.utils import debug_transaction
-from django.utils.functional import classproperty
+from django.utils.functional import cached_property, classproperty
 from django.utils.module_loading import import_string
 
 from raftdjango.backends.sqlite3 import forking
 from raftdjango.backends.sqlite3.client import DatabaseClient
 from raftdjango.backends.sqlite3.connection import LockedConnection
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
+from raftdjango.backends.sqlite3.database_file import DamageReporter, DatabaseFile
 from raftdjango.backends.sqlite3.features import DatabaseFeatures
 from raftdjango.backends.sqlite3.iterator import (
     ChunkedCursor,
@@ -43,6 +45,7 @@ class ReplicatedDatabaseWrapperMixin:
 
     replication: Replication
     connection: Any
+    database_file: DatabaseFile
     run_on_commit: list[Any]
     init_commands: list[str]
     """The statements of `OPTIONS["init_command"]`. Django sets this attribute."""
@@ -73,6 +76,7 @@ class ReplicatedDatabaseWrapperMixin:
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> LockedConnection:
         """Open the local file, and set up capture and guard on the new connection."""
+        self.database_file = DatabaseFile(os.fspath(conn_params["database"]))
         try:
             connection: LockedConnection = self._connect(conn_params, LockedConnection)
         except DriverError as error:
@@ -115,9 +119,9 @@ class ReplicatedDatabaseWrapperMixin:
 
     def chunked_cursor(self) -> Any:
         """Return a cursor for `iterator()`, which keeps few rows in memory: see `iterator.py`."""
-        self.close_if_health_check_failed()  # type: ignore[attr-defined]
+        self.close_if_health_check_failed()
         self.ensure_connection()  # type: ignore[attr-defined]
-        with self.wrap_database_errors:  # type: ignore[attr-defined]
+        with self.wrap_database_errors:
             if not self.autocommit or self.connection.is_customised:  # type: ignore[attr-defined]
                 cursor: Any = self.replicated_cursor(SpillingCursor)
             else:
@@ -138,10 +142,25 @@ class ReplicatedDatabaseWrapperMixin:
         return cursor
 
     def close_if_unusable_or_obsolete(self) -> None:
-        """Also close a connection whose file was replaced, since it would show no more changes."""
+        """Between requests, also let go of a file that was replaced."""
         super().close_if_unusable_or_obsolete()  # type: ignore[misc]
-        if self.connection is not None and not self.replication.freshness.is_file_here():
-            self.close()  # type: ignore[attr-defined]
+        self._leave_old_file()
+
+    def close_if_health_check_failed(self) -> None:
+        """Before each cursor and each transaction, also let go of a file that was replaced."""
+        super().close_if_health_check_failed()  # type: ignore[misc]
+        self._leave_old_file()
+
+    def _leave_old_file(self: Any) -> None:
+        is_idle = self.connection is not None and self.autocommit and not self.in_atomic_block
+        if is_idle and self.database_file.is_superseded():
+            self.close()
+            self._chunk_pool = ChunkPool()  # Running iterations have the old file open.
+
+    @cached_property
+    def wrap_database_errors(self) -> DamageReporter:
+        """Translate the driver's errors as Django does, and report those that show damage."""
+        return DamageReporter(self)
 
     def _close(self) -> None:
         self.replication.detach()
@@ -173,7 +192,7 @@ class ReplicatedDatabaseWrapperMixin:
         """
         was_manual, self._is_manual = self._is_manual, not autocommit
         if autocommit and was_manual:
-            with self.wrap_database_errors:  # type: ignore[attr-defined]
+            with self.wrap_database_errors:
                 self.replication.transaction.commit()
         elif autocommit and self.replication.transaction.is_open:
             self._rollback()  # A signal handler's exception has broken off the commit.
@@ -193,12 +212,12 @@ class ReplicatedDatabaseWrapperMixin:
 
     def _commit(self) -> None:
         if self.connection is not None:
-            with debug_transaction(self, "COMMIT"), self.wrap_database_errors:  # type: ignore[attr-defined]
+            with debug_transaction(self, "COMMIT"), self.wrap_database_errors:
                 self.replication.transaction.commit()
 
     def _rollback(self) -> None:
         if self.connection is not None:
-            with debug_transaction(self, "ROLLBACK"), self.wrap_database_errors:  # type: ignore[attr-defined]
+            with debug_transaction(self, "ROLLBACK"), self.wrap_database_errors:
                 self.replication.transaction.roll_back()
 
     @property

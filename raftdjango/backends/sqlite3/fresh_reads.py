@@ -8,7 +8,6 @@ the transaction is replayed on a newer snapshot.
 from __future__ import annotations
 
 import math
-import os
 import time
 from functools import partial
 from typing import TYPE_CHECKING
@@ -19,7 +18,9 @@ from raftdjango.exceptions import ClusterUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import Never
 
+    from raftdjango.backends.sqlite3.database_file import DatabaseFile
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.client.consistency_levels import Level
@@ -59,19 +60,22 @@ class Freshness:
         """The open transaction's snapshot is known to show the log up to this index."""
         self._fresh_at, self._fresh_index = _UNPROVEN
         """The entry of `_proven` when the open transaction took its snapshot."""
-        self._path = os.path.abspath(django.path)  # noqa: PTH100 - the process may change its folder
-        self._file = _identity(self._path)
+        self._file: DatabaseFile = django.wrapper.database_file  # type: ignore[attr-defined]
 
     # -- before a read --------------------------------------------------------------------------
 
     def before_statement(self) -> None:
         """Wait for the level in force before a statement outside of transactions."""
+        if self._file.is_superseded():
+            self._refuse_old_file()
         scope = in_force(self._django.alias)
         if scope is not None:
             self._reach(scope.level, time.monotonic())
 
     def before_transaction(self) -> None:
         """Wait for the level in force before a transaction begins and takes any lock."""
+        if self._file.is_superseded():
+            self._refuse_old_file()
         now = time.monotonic()
         scope = in_force(self._django.alias)
         if scope is not None:
@@ -80,6 +84,8 @@ class Freshness:
 
     def inside_transaction(self, renew: Callable[[Callable[[], object]], None]) -> None:
         """Call `renew` if the transaction's snapshot is too old for the level in force."""
+        if self._file.is_superseded():
+            self._refuse_old_file()
         scope = in_force(self._django.alias)
         if scope is None:
             return
@@ -161,24 +167,21 @@ class Freshness:
     def refresh(self, timeout_s: float) -> int:
         """Wait until the local file shows all that is committed now, and return that index."""
         index = self._ask_node(timeout_s)
-        if not self.is_file_here():
-            self._django.wrapper.close_at = 0.0  # Django closes it when the request ends.
-            alias = self._django.alias
-            raise ClusterUnavailable(
-                f"The database file of {alias!r} was removed or replaced while this connection had it "
-                f"open, and shows no more changes. Open it anew: connections[{alias!r}].close()."
-            )
+        if not self._file.is_here():
+            self._refuse_old_file()
         self._note_index(index)
         return index
 
     # -- the local file -------------------------------------------------------------------------
 
-    def is_file_here(self) -> bool:
-        """Return whether this connection's file is still the one that its raftnode writes to."""
-        present = _identity(self._path)
-        if self._file is None:
-            self._file = present  # SQLite creates the file only when it first needs it.
-        return present == self._file
+    def _refuse_old_file(self) -> Never:
+        """Fail what cannot move to the new file: an open transaction, or a cursor made earlier."""
+        self._django.wrapper.close_at = 0.0  # Django closes it when the request ends.
+        alias = self._django.alias
+        raise ClusterUnavailable(
+            f"The database file of {alias!r} was removed or replaced while this connection had it "
+            f"open, and shows no more changes. Open it anew: connections[{alias!r}].close()."
+        )
 
     def _read_index(self) -> int:
         """Return the last log index that the connection's snapshot shows."""
@@ -189,12 +192,3 @@ class Freshness:
 
     def _note_index(self, index: int) -> None:
         self._index = max(self._index, index)
-
-
-def _identity(path: str) -> tuple[int, int] | None:
-    """Which file it is; None where there is none."""
-    try:
-        status = os.stat(path)  # noqa: PTH116 - several times as fast as a Path, at each fresh read
-    except OSError:
-        return None
-    return status.st_dev, status.st_ino

@@ -116,6 +116,7 @@ class Replication:
 
     def refresh(self) -> int:
         """Wait until this machine has applied all that is committed now, and return that index."""
+        self.django.wrapper.close_if_health_check_failed()
         self.django.wrapper.ensure_connection()
         return self.freshness.refresh(get_settings().commit_timeout_s)
 

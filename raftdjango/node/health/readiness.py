@@ -82,8 +82,8 @@ class Readiness:
         """Return why the group is not ready, or "" if it is."""
         state, roster = self._state, self._roster
         status = state.core.status(monotonic_ms())
-        if state.disk_full:
-            return state.disk_full
+        if why := state.disk_full or state.damage:
+            return why
         if state.stopping:
             return "stopping"
         if state.applier_fault:

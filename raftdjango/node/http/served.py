@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from raftdjango.conf import Settings
+    from raftdjango.node.healing.standby import Standby
     from raftdjango.node.http.copy_requests import CopyRequests
     from raftdjango.node.http.tls import ServerCertificate
     from raftdjango.node.http.wrong_logins import WrongLogins
@@ -48,6 +49,9 @@ class ServedNode(Protocol):
 
     @property
     def groups(self) -> Mapping[str, ServedGroup]: ...
+
+    @property
+    def standbys(self) -> Mapping[str, Standby]: ...
 
 
 class Server(Protocol):

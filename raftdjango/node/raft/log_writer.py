@@ -43,12 +43,17 @@ class LogWriter:
         on_failure: Callable[[BaseException], None],
         name: str,
         now: Callable[[], float] = time.monotonic,
+        after_sync: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_persisted(ticket)` and `on_failure(error)` are called on the event loop."""
+        """`on_persisted(ticket)` and `on_failure(error)` are called on the event loop.
+
+        `after_sync` is called in the thread that has written, before the write is reported.
+        """
         self._store = store
         self._loop = loop
         self._on_persisted = on_persisted
         self._on_failure = on_failure
+        self._after_sync = after_sync
         self._now = now
         self._queue: SimpleQueue[Persist | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -173,6 +178,7 @@ class LogWriter:
         for effect in batch:
             self._store.append(effect.hard_state, effect.entries)
         self._store.sync()
+        self._after_sync()
         self.syncs += 1
         self._done_bytes += size
         # A large batch is slow on any disk, so it says nothing about this one.

@@ -6,7 +6,7 @@ lacks, and when a machine joins. A joining machine first asks to become a member
 Installing has two steps. First the log is adjusted to continue from the snapshot. Then the snapshot
 is copied into the database file, in one transaction, because workers may have that file open. If
 the process dies between the steps, the next start finds a database that ends before the log begins,
-and fetches a snapshot again.
+and fetches a snapshot again. A damaged file is moved away, and a new one takes the snapshot.
 """
 
 from __future__ import annotations
@@ -27,29 +27,33 @@ import requests
 from raftcore.codec import decode_snapshot_meta
 from raftcore.errors import Malformed
 from raftcore.starting import align
-from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.applier.database import remove_database
 from raftdjango.applier.restoring import copy_into
+from raftdjango.client.damage_report import drop_damage_report
 from raftdjango.entries import LEVEL, member_name
 from raftdjango.node.bootstrap.decisions import NO_MEMBER, configured_identity, removed
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.healing.aside import is_lost, set_database_aside
 from raftdjango.node.health.free_space import is_full, shortage
 from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.raft.applier_runner import apply_log
+from raftdjango.node.startup import open_log
 from raftdjango.node.startup_checks import forget_stop_index
 from raftdjango.node.transport.calls import CallRefused, Peer, PostClient
 from raftdjango.node.transport.signing import SignatureRefused, Signer
 from raftdjango.node.transport.transport import copy_path, members_path
 from raftdjango.node.verify.divergence_marker import mark_replaced
+from raftdjango.sql.integrity import may_be_damage
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+    from raftcore.storage.wal import WriteAheadLog
     from raftcore.types import SnapshotMeta
     from raftdjango.conf import Settings
     from raftdjango.node.members.table import MemberRow
@@ -85,11 +89,12 @@ class SnapshotReceiver:
         index_min: int = 0,
         join: Join | None = None,
         members: Iterable[MemberRow] = (),
+        identity_dir: Path | None = None,
     ) -> None:
         """The snapshot must be as of `index_min` or later. Pass `join` if this node is no member.
 
         The nodes in the settings are asked first, then `members`, which also has the machines that
-        joined later.
+        joined later. `identity_dir` has the identity under which to ask, if that is a new one.
         """
         nodes = [*settings.nodes.items(), *((member_name(row.node_id), row.url) for row in members)]
         self._database = database
@@ -98,14 +103,15 @@ class SnapshotReceiver:
         self._lock_wait_s = settings.lock_yield_ms / 1000 + LOCK_WAIT_S
         self._group_dir = settings.group_dir(group)
         self._path = self._group_dir / "copy.taken"
-        self._identity = open_identity(self._group_dir, group=group, node_id=settings.node_id)
+        self._identity_dir = identity_dir or self._group_dir
+        self.identity = open_identity(self._identity_dir, group=group, node_id=settings.node_id)
         self._peers = [
             Peer(node_id, [url], copy_path(group), ca_file=settings.ca_file)
             for node_id, url in dict.fromkeys(nodes)
             if node_id != settings.node_id
         ]
         self._signer = Signer(group, settings.node_id, settings.secret, settings.secret_fallbacks)
-        identity = self._identity
+        identity = self.identity
         self._sender = configured_identity(
             group, settings.node_id, settings.nodes, identity.incarnation, identity.cluster_id
         )
@@ -113,7 +119,16 @@ class SnapshotReceiver:
         """The index, term and membership of the snapshot, once it is downloaded."""
         self.is_too_old = False
         """Whether `install` discarded the snapshot, because workers would have seen older data."""
+        self.kept: Path | None = None
+        """Where `install` has put a damaged database."""
+        self._is_set_aside = False
+        self._refusals: dict[Peer, str] = {}
         self._stop = threading.Event()
+
+    def waits_for(self) -> str:
+        """Return what keeps the peers from giving a copy, to end a line. Any thread may ask."""
+        refusals = [f"{peer.node_id}: {why}" for peer, why in list(self._refusals.items())]
+        return f", and waits ({'; '.join(refusals)})" if refusals else ""
 
     def stop(self) -> None:
         """Make `fetch` return soon. Any thread may call this."""
@@ -131,7 +146,7 @@ class SnapshotReceiver:
                 self._database,
                 self._index_min,
             )
-        elif not self._join.if_expected:
+        elif not self._join.if_expected and not self._join.replaces:
             logger.info(
                 "Asking %s to let this machine join their cluster. Where there is none yet, "
                 "start its first nodes without --join.",
@@ -153,6 +168,7 @@ class SnapshotReceiver:
                         raise StartRefused(removed(self._sender.node_id)) from error
                     if self._join is not None and self._join.if_expected:
                         continue
+                    self._refusals[peer] = str(error).rstrip(".")
                     if logged.get(peer) != str(error):
                         logged[peer] = str(error)
                         what = "a copy of the database" if self._join is None else "a place"
@@ -174,11 +190,11 @@ class SnapshotReceiver:
             self._join is None
             and refusal.code in NO_MEMBER
             and refusal.sender is not None
-            and refusal.sender.cluster == self._identity.cluster_id
+            and refusal.sender.cluster == self.identity.cluster_id
             and refusal.applied_index >= self._index_min
         )
 
-    def install(self, applied_index: int = 0) -> None:
+    def install(self, applied_index: int = 0, *, is_damaged: bool = False) -> None:
         """Replace the database with the downloaded snapshot. The group must be closed.
 
         `applied_index` is the last entry that this node has applied. Raise `Locked` if another
@@ -186,7 +202,7 @@ class SnapshotReceiver:
         """
         if not self._path.exists():
             return
-        with closing(WriteAheadLog.open(self._group_dir / "log")) as log:
+        with closing(open_log(self._group_dir)) as log:
             align(log, self._meta)
             # Go no further than `applied_index`: later entries may never be committed.
             last = min(applied_index, log.last_index)
@@ -198,13 +214,30 @@ class SnapshotReceiver:
             remove_database(self._path)
             return
         forget_stop_index(self._group_dir)
+        if is_damaged or is_lost(self._database):
+            self._set_aside()
+        try:
+            self._copy_into_database()
+        except (sqlite3.Error, UnicodeDecodeError) as error:
+            if self._is_set_aside or not may_be_damage(error):
+                raise
+            self._set_aside()
+            self._copy_into_database()
+        mark_replaced(self._group_dir)
+        drop_damage_report(self._group_dir)
+        remove_database(self._path)
+
+    def _set_aside(self) -> None:
+        if not self._is_set_aside:
+            self.kept = set_database_aside(self._database)
+            self._is_set_aside = True
+
+    def _copy_into_database(self) -> None:
         source = sqlite3.connect(f"{self._path.as_uri()}?immutable=1", uri=True)
         with closing(source), closing(open_database(self._database)) as target:
             # The copy must be durable, since the log lacks these entries. A peer could send them
             # again only as the leader, and may need this node's vote to become that.
             copy_into(target, source, partial(applier_waits, self._group_dir), self._lock_wait_s)
-        mark_replaced(self._group_dir)
-        remove_database(self._path)
 
     def _catch_up(self, log: WriteAheadLog, last: int) -> bool:
         """Apply to the snapshot the entries that this node has applied during the download.
@@ -235,6 +268,7 @@ class SnapshotReceiver:
                     return None
             if not self._wait_for_space(head.size):
                 return None
+            self._refusals.clear()
             meta = decode_snapshot_meta(head.meta)
             began = time.monotonic()
             if not self._download(caller, head):
@@ -300,7 +334,7 @@ class SnapshotReceiver:
         """Ask this peer to admit this machine, and save the id of its cluster."""
         join.versions.update(versions())
         join.level = LEVEL
-        path = members_path(self._identity.group)
+        path = members_path(self.identity.group)
         asked = Peer(peer.node_id, [peer.url], path, ca_file=peer.ca_file)
         caller = PostClient(RESPONSE_TIMEOUT_S, asked, self._signer)
         try:
@@ -311,8 +345,10 @@ class SnapshotReceiver:
             caller.stop()
         if reply.join is None or not reply.sender.cluster:
             raise UnusableSnapshot("its answer is none")
-        self._identity = with_cluster(self._identity, reply.sender.cluster)
-        write_identity(self._group_dir, self._identity)
+        if join.replaces and self.identity.cluster_id not in {b"", reply.sender.cluster}:
+            raise UnusableSnapshot("it belongs to another cluster")
+        self.identity = with_cluster(self.identity, reply.sender.cluster)
+        write_identity(self._identity_dir, self.identity)
         self._sender = replace(self._sender, cluster=reply.sender.cluster)
         self._index_min, self._join = reply.join.index, None
         logger.info("%s has let this machine in; the database comes next", peer.node_id)
@@ -334,7 +370,7 @@ class SnapshotReceiver:
                 if is_over or self._stop.wait(ASK_AGAIN_S):
                     raise ConnectionError(f"it does not answer ({type(error).__name__})") from error
                 continue
-            if reply.sender.cluster != self._identity.cluster_id:
+            if reply.sender.cluster != self.identity.cluster_id:
                 raise UnusableSnapshot("it belongs to another cluster")
             if reply.copy is None:
                 raise UnusableSnapshot("its answer is none")

@@ -2,7 +2,7 @@
 
 SQLite's backup interface copies the database from within one read transaction, with pauses, so
 writes continue meanwhile. The file is then unlinked and kept open, so that it cannot outlive this
-process.
+process. SQLite checks the copy first, since the backup interface would pass damaged pages on.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftcore.codec import encode_snapshot_meta
-from raftdjango.applier import copy_database, open_database
+from raftdjango.applier import copy_database, open_database, remove_database
+from raftdjango.client.damage_report import report_damage
+from raftdjango.node.healing.watch import check_file
 from raftdjango.node.health.free_space import shortage
 from raftdjango.node.limits import COPY_IDLE_S, COPY_PIECE_BYTES, LOG_KEPT_BYTES
+from raftdjango.sql.integrity import may_be_damage
 from raftdjango.system_tables.schema import read_state
 from raftdjango.wire.peer_pb2 import CopyPart
 
@@ -118,6 +121,8 @@ class SnapshotSender:
         try:
             snapshot = self._create(index_min)
         except Exception as error:
+            if may_be_damage(error):
+                report_damage(self._path.parent)
             logger.warning("A copy of %s for another node failed: %s", self._database, error)
             self._refusal = f"it could not make one ({error})"
         else:
@@ -134,9 +139,12 @@ class SnapshotSender:
             raise OSError(why)
         try:
             meta = self._back_up(index_min)
+            if finding := check_file(self._path):
+                report_damage(self._path.parent)
+                raise OSError(f"its database is damaged: {finding}")
             descriptor = os.open(self._path, os.O_RDONLY)
         finally:
-            self._path.unlink(missing_ok=True)
+            remove_database(self._path)
         size, digest = os.fstat(descriptor).st_size, hashlib.sha256()
         for offset in range(0, size, COPY_PIECE_BYTES):
             digest.update(os.pread(descriptor, COPY_PIECE_BYTES, offset))

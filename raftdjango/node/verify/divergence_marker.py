@@ -36,6 +36,8 @@ class DivergenceMarker:
     """The difference that a comparison has found. While it is set, the node is out of service."""
     copied_at: tuple[int, ...] = ()
     """The cluster times at which the node has fetched a snapshot by itself."""
+    has_lost_commits: bool = False
+    """Whether the database is suspect because it has lost commits, so that a difference is damage."""
 
     def recent_copies(self, now_ms: int) -> tuple[int, ...]:
         """Return the times in `copied_at` that are less than a day old."""
@@ -48,7 +50,10 @@ def read_marker(group_dir: Path) -> DivergenceMarker:
     try:
         found = json.loads(path.read_text(encoding="utf-8"))
         copied_at = tuple(map(int, found["copied_at"]))
-        return DivergenceMarker(bool(found["is_suspect"]), str(found["differs"]), copied_at)
+        has_lost_commits = bool(found.get("has_lost_commits"))
+        return DivergenceMarker(
+            bool(found["is_suspect"]), str(found["differs"]), copied_at, has_lost_commits
+        )
     except FileNotFoundError:
         return DivergenceMarker()
     except (ValueError, KeyError, TypeError) as error:
@@ -68,11 +73,17 @@ def write_marker(group_dir: Path, marker: DivergenceMarker) -> None:
     sync_folder(group_dir)
 
 
+def mark_lost_commits(group_dir: Path) -> None:
+    """Note that the database has lost commits, and has to be compared."""
+    write_marker(group_dir, replace(read_marker(group_dir), is_suspect=True, has_lost_commits=True))
+
+
 def mark_replaced(group_dir: Path) -> None:
     """Note that a snapshot has replaced a database that differed.
 
     The node serves again. It is compared once more, because the snapshot may be wrong too.
     """
     marker = read_marker(group_dir)
-    if marker.differs:
-        write_marker(group_dir, replace(marker, is_suspect=True, differs=""))
+    if marker.differs or marker.has_lost_commits:
+        replaced = replace(marker, is_suspect=True, differs="", has_lost_commits=False)
+        write_marker(group_dir, replaced)

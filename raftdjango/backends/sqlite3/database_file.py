@@ -1,0 +1,79 @@
+"""A worker's part in healing: it reports damage, and follows its raftnode to the new file.
+
+The raftnode moves a damaged file away and makes another. A connection to the old one would go on
+reading it, and never see another write.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from django.db.utils import DatabaseErrorWrapper
+
+from raftdjango.client.damage_report import report_damage
+from raftdjango.client.local_database import local_state
+from raftdjango.conf import get_settings, group_of
+from raftdjango.sql.integrity import may_be_damage
+
+if TYPE_CHECKING:
+    from types import TracebackType
+
+TRUSTED_S = 0.001
+"""How long one look at the file holds. No raftnode makes a new file and serves it in that time."""
+
+
+class DatabaseFile:
+    """Remembers which file a connection has open. Create it before the connection."""
+
+    def __init__(self, path: str) -> None:
+        self._path = os.path.abspath(path)  # noqa: PTH100 - the process may change its folder
+        self._identity = self._present_identity()
+        self._trusted_until = 0.0
+
+    def is_here(self) -> bool:
+        """Return whether the connection's file is still the one that its raftnode writes to."""
+        present = self._present_identity()
+        if self._identity is None:
+            self._identity = present  # The connection has created the file.
+        return present == self._identity
+
+    def is_superseded(self) -> bool:
+        """Return whether another file has taken its place, and has the cluster's data by now.
+
+        Until then the old file is the newest that this machine has.
+        """
+        now = time.monotonic()
+        if now < self._trusted_until:
+            return False
+        if self.is_here():
+            self._trusted_until = now + TRUSTED_S
+            return False
+        state = local_state(Path(self._path))
+        return state is not None and state.applied_index > 0
+
+    def _present_identity(self) -> tuple[int, int] | None:
+        try:
+            status = os.stat(self._path)  # noqa: PTH116 - several times as fast as a Path
+        except OSError:
+            return None
+        return status.st_dev, status.st_ino
+
+
+class DamageReporter(DatabaseErrorWrapper):
+    """Django's translator of the driver's errors, which also tells the raftnode of damage."""
+
+    wrapper: Any
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if error is not None:
+            if may_be_damage(error):
+                report_damage(get_settings().group_dir(group_of(self.wrapper.alias)))
+            super().__exit__(kind, error, traceback)

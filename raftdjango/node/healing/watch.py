@@ -1,0 +1,255 @@
+"""Notices that the files of a running group are damaged or lost, and has them replaced.
+
+An error that looks like damage, be it the applier's or a worker's, is only a suspicion: equal nodes
+may all have it, and none could give the others a copy. So SQLite first checks the whole file.
+
+With a damaged database the group leaves service, but goes on voting and storing entries while it
+fetches a copy. With a damaged log it stops at once, and `repair.py` takes over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+import threading
+from contextlib import closing, nullcontext, suppress
+from typing import TYPE_CHECKING
+
+from raftcore.errors import EntriesLost
+from raftcore.storage.errors import LogDamaged
+from raftdjango.applier import open_database
+from raftdjango.applier.restoring import copy_into
+from raftdjango.client.damage_report import drop_damage_report, is_damage_reported, report_damage
+from raftdjango.node.errors import DatabaseDamaged
+from raftdjango.node.healing.aside import set_database_aside
+from raftdjango.node.healing.marks import note_lost_entries
+from raftdjango.sql.integrity import describe, find_damage, may_be_damage
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from raftdjango.node.raft.applier_runner import ApplierRunner
+    from raftdjango.node.startup import OpenedGroup
+    from raftdjango.node.state import GroupState
+
+logger = logging.getLogger("raftdjango.node")
+
+CHECK_AGAIN_S = 10.0
+"""The least pause after a check that found nothing. It is also ten times as long as that check."""
+HEADER_ONLY_BYTES = 4096
+"""The size of a database without tables, as `PRAGMA journal_mode` of a worker creates it."""
+JOIN_S = 0.5
+TAKES_A_COPY = "it takes a copy from another member"
+
+
+class DamageWatch:
+    """Watches the files of one group. Used only on the event loop."""
+
+    def __init__(
+        self,
+        state: GroupState,
+        opened: OpenedGroup,
+        applier: ApplierRunner,
+        *,
+        leave_service: Callable[[str], None],
+        fetch_snapshot: Callable[[], None],
+        reopen: Callable[[], None],
+    ) -> None:
+        """`leave_service(why)` makes the group refuse requests until it is reopened.
+
+        `reopen` reopens it with the same database, and `fetch_snapshot` with another member's.
+        """
+        self._state = state
+        self._opened = opened
+        self._applier = applier
+        self._leave_service = leave_service
+        self._fetch_snapshot = fetch_snapshot
+        self._reopen = reopen
+        self._loop = asyncio.get_running_loop()
+        self._database = opened.database.resolve()
+        self._inodes = {end: _inode(self._database, end) for end in ("", "-wal", "-shm")}
+        self._is_log_damaged = self._is_checking = self._is_stopped = False
+        self._check_at = 0.0
+        self._if_sound: Callable[[], None] | None = None
+        self._rescue: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Keep the group from being ready while a report from before its start is unanswered."""
+        if is_damage_reported(self._opened.group_dir):
+            self._state.damage = "its database may be damaged, and is being checked"
+            self._begin_check()
+
+    async def stop(self) -> None:
+        """Begin nothing more, and wait until a deleted database has been written anew."""
+        self._is_stopped = True
+        if self._rescue is not None:
+            await asyncio.wait([self._rescue])
+
+    def tick(self) -> None:
+        """Look for lost files and for reports, or go on healing. Call this once a second."""
+        if self._is_log_damaged:
+            self._reopen()
+        elif self._state.database_damage:
+            self._heal()
+        elif (
+            not self._notice_loss()
+            and self._state.now() >= self._check_at
+            and is_damage_reported(self._opened.group_dir)
+        ):
+            self._begin_check()
+
+    def takes_applier_fault(self, error: BaseException, if_sound: Callable[[], None]) -> bool:
+        """Return whether damage may explain this error. If it then does not, call `if_sound`."""
+        if self._state.database_damage or self._notice_loss():
+            return True
+        if not may_be_damage(error):
+            return False
+        self._if_sound = if_sound
+        report_damage(self._opened.group_dir)
+        self._begin_check()
+        return True
+
+    def takes_core_failure(self, error: BaseException) -> bool:
+        """Return whether the core has stopped because the log is damaged. If so, begin to heal."""
+        if not isinstance(error, LogDamaged | EntriesLost):
+            return False
+        if isinstance(error, EntriesLost):
+            note_lost_entries(self._opened.group_dir)
+        # Opening the log again reads all of it, and says what is wrong.
+        self._is_log_damaged = True
+        self._state.damage = "its log is damaged"
+        self._reopen()
+        return True
+
+    def on_damage(self, finding: str) -> None:
+        """Leave service and heal, because a check has found this damage in the database."""
+        self._on_found(f"its database is damaged ({finding})")
+
+    def _on_found(self, why: str) -> None:
+        if self._state.database_damage or self._is_stopped:
+            return
+        self._state.database_damage = why
+        if self._is_alone:
+            # Without the report, a restart brings back what still works.
+            drop_damage_report(self._opened.group_dir)
+            self._state.damage = f"{why}. {DatabaseDamaged.remedy(self._database)}"
+        else:
+            report_damage(self._opened.group_dir)
+            self._heal()
+        self._leave_service(self._state.damage)
+
+    def _heal(self) -> None:
+        if not self._is_alone:
+            state = self._state
+            state.damage = f"{state.database_damage}; {TAKES_A_COPY}{state.copy_waits_for()}"
+            self._fetch_snapshot()
+
+    @property
+    def _is_alone(self) -> bool:
+        return len(self._opened.roster.members) <= 1
+
+    # -- lost files ------------------------------------------------------------------------------
+
+    def _notice_loss(self) -> bool:
+        """Begin to heal if one of SQLite's files was deleted, and return whether one was."""
+        if self._rescue is not None:
+            return True
+        if (name := self._lost_file()) is None:
+            return False
+        why = f"its database file {name} was deleted"
+        if self._is_alone and not self._is_stopped:
+            self._rescue = self._loop.create_task(self._write_anew(why))
+        else:
+            self._on_found(why)
+        return True
+
+    def _lost_file(self) -> Path | None:
+        database = self._database
+        if _inode(database, "") != self._inodes[""]:
+            with suppress(FileNotFoundError):
+                if database.stat().st_size > HEADER_ONLY_BYTES:
+                    return None  # A person has put it there, and decides: see `file_check.py`.
+            return database
+        for end in ("-wal", "-shm"):
+            if _inode(database, end) != self._inodes[end]:
+                return database.with_name(database.name + end)
+        return None
+
+    async def _write_anew(self, why: str) -> None:
+        """Save the only node's database from the deleted files, which the applier has open."""
+        self._state.damage = f"{why}; it writes the file anew from the one that it still has open"
+        self._leave_service(self._state.damage)
+        self._applier.stop()
+        while not await asyncio.to_thread(self._applier.join, JOIN_S):
+            pass
+        try:
+            await asyncio.to_thread(self._copy_open_database)
+        except (sqlite3.Error, OSError) as error:
+            self._on_found(f"{why}, and could not be written anew ({error})")
+        else:
+            self._reopen()
+
+    def _copy_open_database(self) -> None:
+        self._opened.applier.finish_checkpoint()
+        set_database_aside(self._database)
+        with closing(open_database(self._database)) as new:
+            copy_into(new, self._opened.connection, nullcontext, float("inf"))
+
+    # -- checking --------------------------------------------------------------------------------
+
+    def _begin_check(self) -> None:
+        if not self._is_checking:
+            self._is_checking = True
+            # Nothing waits for this thread, since SQLite cannot be interrupted in all of the check.
+            threading.Thread(target=self._check, name="raft-check", daemon=True).start()
+
+    def _check(self) -> None:
+        began = self._state.now()
+        try:
+            finding = check_file(self._database)
+        except (sqlite3.Error, ValueError, MemoryError) as error:
+            logger.warning("%s could not be checked for damage: %s", self._database, error)
+            finding = ""
+        with suppress(RuntimeError):  # The node has stopped and closed its event loop.
+            self._loop.call_soon_threadsafe(self._on_checked, finding, began)
+
+    def _on_checked(self, finding: str, began: float) -> None:
+        self._is_checking = False
+        if (
+            self._state.database_damage
+            or self._is_stopped
+            or self._is_log_damaged
+            or self._notice_loss()
+        ):
+            return
+        if finding:
+            self.on_damage(finding)
+            return
+        logger.info("Damage to %s was reported, but SQLite finds none.", self._database)
+        drop_damage_report(self._opened.group_dir)
+        now = self._state.now()
+        self._check_at = now + max(CHECK_AGAIN_S, 10 * (now - began))
+        self._state.damage = ""
+        if_sound, self._if_sound = self._if_sound, None
+        if if_sound is not None:
+            if_sound()
+
+
+def check_file(database: Path) -> str:
+    """Return the first damage in a database file, or "" if it is sound."""
+    try:
+        with closing(open_database(database, for_applier=False)) as connection:
+            return find_damage(connection)
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        if not may_be_damage(error):
+            raise
+        return describe(error)
+
+
+def _inode(database: Path, end: str) -> int | None:
+    try:
+        return database.with_name(database.name + end).stat().st_ino
+    except FileNotFoundError:
+        return None

@@ -13,6 +13,7 @@ from __future__ import annotations
 from raftdjango.applier.database import copy_database, open_database, remove_database
 from raftdjango.applier.engine import Applier
 from raftdjango.applier.errors import Locked, OutOfOrder
+from raftdjango.applier.gate import Gate, Halted
 from raftdjango.applier.log_entries import Applied, LogEntry
 from raftdjango.system_tables.errors import EnvironmentFault
 
@@ -20,6 +21,8 @@ __all__ = [
     "Applied",
     "Applier",
     "EnvironmentFault",
+    "Gate",
+    "Halted",
     "Locked",
     "LogEntry",
     "OutOfOrder",

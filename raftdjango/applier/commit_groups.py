@@ -54,10 +54,11 @@ def commit_groups(entries: Sequence[LogEntry]) -> Iterator[CommitGroup]:
     for entry in entries:
         try:
             command = None if entry.command is None else decode_command(entry.command)
-        except MalformedCommand as error:
+        except (MalformedCommand, MemoryError) as error:
             if shared:
                 yield CommitGroup(shared)
-            raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {error}") from error
+            why = str(error) or "Memory has run out."
+            raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {why}") from error
         body = command.body if command is not None else None
         if type(body) is WriteSet:
             is_exclusive = body.foreign_keys_off or Statement in map(type, body.operations)

@@ -12,6 +12,8 @@ from django.db.backends.sqlite3._functions import (  # type: ignore[import-untyp
     register as register_django_functions,
 )
 
+from raftdjango.applier.regexp import regexp
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
@@ -25,6 +27,8 @@ the last connection locks it while it closes.
 """
 WAL_KEPT_BYTES = 64 * 1024 * 1024
 """The size to which SQLite truncates its write-ahead log when it restarts it."""
+VALUE_BYTES_MAX = 1_000_000_000
+"""SQLite's default limit for a value or row. Some builds allow more, but verdicts must not differ."""
 COPY_STEP_PAGES = 256
 """The number of pages that `copy_database()` copies in one step."""
 COPY_PAUSE_S = 0.01
@@ -48,11 +52,13 @@ def open_database(
     )
     # CHECK constraints, generated columns and expression indexes may call Django's functions.
     register_django_functions(connection)
+    connection.create_function("regexp", 2, regexp, deterministic=True)
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA legacy_alter_table = OFF")
     if not for_applier:
         connection.execute("PRAGMA query_only = ON")
         return connection
+    connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)
     connection.execute("PRAGMA journal_mode = WAL")
     # The Raft log is durable, and after a power cut it restores what the database has lost.
     connection.execute("PRAGMA synchronous = NORMAL")

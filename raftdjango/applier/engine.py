@@ -24,8 +24,10 @@ from raftdjango.applier.errors import (
     TransactionLost,
     environment_fault,
     is_corrupt_full_text_index,
+    is_io_error,
 )
 from raftdjango.applier.file_check import DatabaseFileCheck
+from raftdjango.applier.gate import Gate
 from raftdjango.applier.small_batches import has_long_row, small_batch
 from raftdjango.applier.sqlite_lock import SqliteWriteLock
 from raftdjango.applier.state_machine import StateMachine
@@ -37,6 +39,7 @@ from raftdjango.entries import (
     Compare,
     FormCluster,
     HandOver,
+    Reject,
     Restore,
     Verdict,
     VerdictKind,
@@ -85,10 +88,14 @@ class Applier:
         self._file_check = DatabaseFileCheck(connection)
         self._lock = SqliteWriteLock(self._cursor, waiting=waiting, timeout_s=lock_timeout_s)
         self._checkpoints = Checkpoints(connection)
+        self.gate = Gate()
+        """Says which entries are rejected, and which must wait for the members' decision."""
         self._state = AppliedState()
         self._foreign_keys_on: bool | None = None
         self.current: tuple[int, Command | None] | None = None
-        """The index and command of the entry that is being applied. Any thread may read this."""
+        """The index and command of the entry that is being applied, or that has stopped the
+        applier. Any thread may read this.
+        """
         self.members_changed = False
         """Whether an entry has changed the table of members. The caller resets the flag."""
         self.hand_over_to = ""
@@ -123,7 +130,7 @@ class Applier:
         applied: list[Applied] = []
         try:
             self._checkpoints.allow_at_commit(allowed=True)
-            for group in commit_groups(entries):
+            for group in commit_groups(self.gate.emptied(entries)):
                 entry, command = group.entries[0]
                 if command is not None and isinstance(command.body, Restore):
                     applied += self._restore(group, command, command.body.digest)
@@ -136,7 +143,7 @@ class Applier:
         except EnvironmentFault as fault:
             fault.applied = applied
             raise
-        except (sqlite3.Error, MemoryError) as error:
+        except Exception as error:
             failure = environment_fault(error, self._state.applied_index)
             failure.applied = applied
             raise failure from error
@@ -166,30 +173,49 @@ class Applier:
                     self._cursor.execute("ROLLBACK")
                 return None
             return self._commit(batch.group)
-        except (sqlite3.Error, MemoryError) as error:
+        except Exception as error:
+            if len(entries) > 1 and not self._may_have_committed:
+                return None  # `apply_batch()` meets the same error, and finds the entry.
+            if isinstance(error, EnvironmentFault):
+                raise
             raise environment_fault(error, self._state.applied_index) from error
+
+    def interrupt(self) -> None:
+        """Abort the SQL statement that is running, and commit nothing more. Any thread may call."""
+        # Whichever entry the interruption hits must not be committed.
+        self.gate.close_now()
+        self._connection.interrupt()
 
     def finish_checkpoint(self) -> None:
         """Wait for the end of a background checkpoint, whose thread has the database open."""
         self._checkpoints.wait()
 
+    @property
+    def _may_have_committed(self) -> bool:
+        """Whether a COMMIT has failed in a way that leaves its outcome open."""
+        return self.gate.passed_index > self._state.applied_index
+
     def _apply_group(self, group: CommitGroup) -> Iterator[Applied]:
-        """Commit a group and yield its results. Repair a corrupt full-text index on the way."""
+        """Commit a group and yield its results. If that fails, commit its entries one by one.
+
+        So a fault is always that of the entry after the applied index.
+        """
         self._switch_foreign_keys(on=group.foreign_keys_on)
         self._lock.begin()
         try:
             yield from self._commit(group)
-        except sqlite3.DatabaseError as error:
-            if not is_corrupt_full_text_index(error):
+        except Exception as error:
+            if self._may_have_committed or not (
+                len(group.entries) > 1 or is_corrupt_full_text_index(error)
+            ):
                 raise
         else:
             return
-        if len(group.entries) > 1:  # An earlier entry of the group may have corrupted the index.
+        if len(group.entries) > 1:
             for entry in group.entries:
                 yield from self._apply_group(group._replace(entries=[entry]))
             return
-        # A verdict must not depend on an index, and stopping would end all nodes if all have the
-        # same corrupt index. So the index is rebuilt from the rows.
+        # A verdict must not depend on a corrupt full-text index, so that is rebuilt from the rows.
         self._lock.begin()
         try:
             rebuild_indexes(self._connection)
@@ -208,6 +234,7 @@ class Applier:
                     raise
                 self._lock.begin()
                 applied = self._apply_entries(group, lost.verdict)
+            self.gate.before_commit(group.entries[-1][0].index)
             try:
                 self._cursor.execute("COMMIT")
             except sqlite3.IntegrityError as error:
@@ -220,11 +247,12 @@ class Applier:
                 verdict = Verdict(VerdictKind.INTEGRITY_ERROR, message=str(error))
                 applied = self._apply_entries(group, verdict)
                 self._cursor.execute("COMMIT")
-        except BaseException:
+        except BaseException as error:
             self._roll_back()
+            if not is_io_error(error):
+                self.gate.rolled_back(self._state.applied_index)
             raise
-        finally:
-            self.current = None
+        self.current = None
         self._state = self._machine.state
         return applied
 
@@ -242,7 +270,7 @@ class Applier:
                     f"Entry {entry.index} was to be applied where entry {index} belongs."
                 )
             self.current = index, command
-            applied.append(machine.apply(entry, command, verdict))
+            applied.append(machine.apply(entry, command, self.gate.before_entry(index) or verdict))
         self._time_zone_errors.check()
         machine.store(group.entries[-1][0])
         return applied
@@ -257,6 +285,8 @@ class Applier:
     def _restore(self, group: CommitGroup, command: Command, digest: bytes) -> list[Applied]:
         """Replace the content of the database with an uploaded file; see `restoring.py`."""
         entry, machine = group.entries[0][0], self._machine
+        self.current = entry.index, command
+        self.gate.before_entry(entry.index)
         if machine.earlier_verdict(entry, command) is not None:
             return list(self._apply_group(group))
         self._file_check.check(self._state)
@@ -271,7 +301,9 @@ class Applier:
             applier = Applier(new)
             applier.prepare()
             applied = list(applier._apply_group(group))
+            self.gate.before_commit(entry.index)
             restoring.copy_into(self._connection, new, self._lock.waiting, self._lock.timeout_s)
+        self.current = None
         machine.forget_uncommitted()
         machine.schema.clear()
         self._state = machine.load_state()
@@ -286,4 +318,6 @@ class Applier:
     def _note_command(self, body: Body) -> None:
         if isinstance(body, HandOver):
             self.hand_over_to = body.to
-        self.members_changed |= isinstance(body, FormCluster | BindIncarnation | ChangeMember)
+        self.members_changed |= isinstance(
+            body, FormCluster | BindIncarnation | ChangeMember | Reject
+        )

@@ -2,14 +2,16 @@
 
 A verdict must be the same on every node. An error that depends on the machine, such as a full disk
 or a damaged or locked file, therefore never becomes one. The applier raises `EnvironmentFault`
-instead, and nothing of the entry stays in the database.
+instead, and nothing of the entry stays in the database. If that happens on all nodes, they agree to
+reject the entry: see `node/stuck/`.
 """
 
 from __future__ import annotations
 
+import re
 import sqlite3
 
-from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.entries import REJECT_LEVEL, MalformedCommand, Verdict, VerdictKind
 from raftdjango.system_tables.errors import EnvironmentFault
 
 SQL_ERRORS = (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError)
@@ -33,6 +35,24 @@ _DETERMINISTIC_DRIVER_ERRORS = (
     OverflowError,
     UnicodeError,
 )
+_STORAGE_CODES = frozenset(
+    {
+        sqlite3.SQLITE_CANTOPEN,
+        sqlite3.SQLITE_CORRUPT,
+        sqlite3.SQLITE_FULL,
+        sqlite3.SQLITE_IOERR,
+        sqlite3.SQLITE_NOTADB,
+        sqlite3.SQLITE_PERM,
+        sqlite3.SQLITE_READONLY,
+    }
+)
+_OF_THE_BUILD = re.compile(
+    "no such (function|collation sequence|tokenizer)|unknown (function|tokenizer|table option)"
+    "|too many (SQL variables|columns|arguments|terms)|variable number must be"
+    '|parser stack overflow|Expression tree is too large|Recursion limit|near ".*": syntax error',
+    re.DOTALL,
+)
+"""How SQLite's messages begin when its version or its compile-time options are the cause."""
 
 
 class Locked(EnvironmentFault):
@@ -67,11 +87,18 @@ def operational_error(message: str, table: str = "") -> Rejected:
     return Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, table=table, message=message))
 
 
-def is_deterministic(error: Exception) -> bool:
-    """Return whether every node with the same database and entry gets this error."""
-    if str(error).startswith("no such module"):
-        return False  # The worker's SQLite had the module, so perhaps only this build lacks it.
+def is_deterministic(error: Exception, level: int) -> bool:
+    """Return whether every node with the same database and entry gets this error.
+
+    `level` is the cluster's level.
+    """
     code = getattr(error, "sqlite_errorcode", None)
+    # The worker's SQLite has compiled the statement, so perhaps only this node's cannot.
+    if (code or 0) & 0xFF == sqlite3.SQLITE_ERROR and (
+        str(error).startswith("no such module")
+        or (level >= REJECT_LEVEL and _OF_THE_BUILD.match(str(error)))
+    ):
+        return False
     if code is None:
         # Python's driver raised it, for a wrong number of parameters or a text that is not UTF-8.
         return isinstance(error, _DETERMINISTIC_DRIVER_ERRORS)
@@ -83,6 +110,23 @@ def is_corrupt_full_text_index(error: Exception) -> bool:
     return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CORRUPT_VTAB
 
 
+def is_of_the_entry(fault: BaseException) -> bool:
+    """Return whether the entry may have caused a fault, and neither the disk nor the release has.
+
+    Only then do the nodes reject an entry by themselves.
+    """
+    cause = fault.__cause__
+    if cause is None or isinstance(cause, OSError | MalformedCommand):
+        return False
+    code = getattr(cause, "sqlite_errorcode", 0)
+    return code == sqlite3.SQLITE_CORRUPT_VTAB or code & 0xFF not in _STORAGE_CODES
+
+
+def is_io_error(error: BaseException) -> bool:
+    """Return whether the disk has failed. A COMMIT that fails so may still prove durable."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_IOERR
+
+
 def message_of(error: Exception) -> str:
     """Return the message for a verdict. The driver's own messages vary with Python's version."""
     if getattr(error, "sqlite_errorcode", None) is None:
@@ -91,6 +135,7 @@ def message_of(error: Exception) -> str:
 
 
 def environment_fault(error: Exception, applied_index: int) -> EnvironmentFault:
-    """Return the fault with which this SQLite error stops the applier."""
+    """Return the fault with which this error stops the applier."""
     name = getattr(error, "sqlite_errorname", type(error).__name__)
-    return EnvironmentFault(f"The database failed after entry {applied_index}: {error} ({name}).")
+    what = f"{error} ({name})" if str(error) else name
+    return EnvironmentFault(f"The database failed after entry {applied_index}: {what}.")

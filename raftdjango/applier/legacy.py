@@ -101,15 +101,17 @@ def check_row_count(
         raise conflict(operation.table.name, ROW_COUNT_DIFFERS, keys[0] if len(keys) == 1 else ())
 
 
-def check_queries(connection: sqlite3.Connection, changes: Changes, reads: Reads) -> None:
+def check_queries(
+    connection: sqlite3.Connection, changes: Changes, reads: Reads, level: int
+) -> None:
     """Reject a write-set, before its own changes, if one of its queries gives another result."""
     for query in reads.queries:
         changed = [table for table in query.tables if changes.last(table) > reads.log_index]
-        if changed and not _gives_same_result(connection, query):
+        if changed and not _gives_same_result(connection, query, level):
             raise conflict(changed[0], READ_CHANGED)
 
 
-def _gives_same_result(connection: sqlite3.Connection, query: Query) -> bool:
+def _gives_same_result(connection: sqlite3.Connection, query: Query, level: int) -> bool:
     # The cursor is closed because an unfinished SELECT would make later DDL fail.
     with closing(connection.cursor()) as cursor:
         cursor.row_factory = None
@@ -118,7 +120,7 @@ def _gives_same_result(connection: sqlite3.Connection, query: Query) -> bool:
             # One additional row is enough to show that the result differs.
             rows = cursor.fetchmany(query.row_count + 1)
         except SQL_ERRORS as error:
-            if is_deterministic(error):
+            if is_deterministic(error, level):
                 return False
             raise
     return len(rows) == query.row_count and rows_digest(rows) == query.digest

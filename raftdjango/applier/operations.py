@@ -129,7 +129,7 @@ class OperationExecutor:
                 position = end
             except SQL_ERRORS as error:
                 self._reset_cursor()
-                if not is_deterministic(error):
+                if not is_deterministic(error, self._schema.level):
                     raise
                 raise Rejected(_verdict_for_error(first, error)) from error
         self._legacy_reads.finish()
@@ -145,7 +145,7 @@ class OperationExecutor:
             violated = self._checks.first_violation(self._cursor)
         except sqlite3.Error as error:  # Reading a generated column can fail.
             self._reset_cursor()
-            if not is_deterministic(error):
+            if not is_deterministic(error, self._schema.level):
                 raise
             raise operational_error(message_of(error)) from error
         if violated:

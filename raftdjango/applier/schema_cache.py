@@ -45,6 +45,8 @@ class SchemaCache:
         self.connection = connection
         self.generation = 0
         """A counter that every `clear()` raises, so that dependent caches notice it."""
+        self.level = 1
+        """The cluster's level."""
         self.is_exact = False
         """Whether the cluster has reached `EXACT_LEVEL`."""
         self.is_loaded = False
@@ -58,6 +60,7 @@ class SchemaCache:
 
     def set_level(self, level: int) -> None:
         """Follow the rules of this cluster level from now on."""
+        self.level = level
         if self.is_exact is not (level >= EXACT_LEVEL):
             self.is_exact = not self.is_exact
             self.clear()
@@ -101,6 +104,11 @@ class SchemaCache:
             triggers = schema.objects(self.connection, "trigger")
             self._tables_with_triggers = frozenset(self.fold(each.table) for each in triggers)
         return self.fold(name) in self._tables_with_triggers
+
+    def has_regexp(self, name: str) -> bool:
+        """Return whether a constraint or index of the table may use a regular expression."""
+        declared = schema.objects_of(self.connection, name)
+        return any("regexp" in (each.sql or "").lower() for each in declared)
 
     def outgoing(self, name: str) -> Sequence[ResolvedForeignKey]:
         """Return the foreign keys in which the table is the child."""

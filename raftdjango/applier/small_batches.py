@@ -112,8 +112,8 @@ def _count_rows(
         ):
             return inf
         sql = table_sql.get(operation.table)
-        if sql.has_triggers or sql.has_generated_columns:  # These may compute values of any size.
-            return inf
+        if sql.has_triggers or sql.has_generated_columns or sql.has_regexp:
+            return inf  # These may compute for any time, and values of any size.
         if isinstance(operation, (BlindInsert, Insert)):
             continue
         # Searching the children of a key may scan their whole table.

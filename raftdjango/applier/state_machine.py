@@ -184,7 +184,7 @@ class StateMachine:
         if reads is not None:
             conflicts.check_snapshot(self._changes, reads)
             if reads.queries:
-                legacy.check_queries(self._connection, self._changes, reads)
+                legacy.check_queries(self._connection, self._changes, reads, self.state.level)
         if has_statements or self._needs_savepoint(write_set):
             verdict = self._execute_or_undo(write_set, has_statements=has_statements)
         else:

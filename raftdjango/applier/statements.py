@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from collections import deque
 from contextlib import closing
 from typing import TYPE_CHECKING
 
@@ -79,5 +80,5 @@ def execute_restricted(
 def execute_pinned(connection: sqlite3.Connection, pinning: Pinning, statement: Statement) -> int:
     """Execute a statement with its entry's time and random seed, and return its row count."""
     with closing(connection.cursor()) as cursor, pinning.pinned(statement.pins):
-        cursor.execute(statement.sql, statement.parameters).fetchall()
+        deque(cursor.execute(statement.sql, statement.parameters), maxlen=0)
         return max(cursor.rowcount, 0)

@@ -66,6 +66,7 @@ class TableSql:
         self.has_autoincrement = self.definition is not None and self.definition.has_autoincrement
         declared = self.definition
         self.has_generated_columns = bool(declared and declared.all_columns != declared.columns)
+        self.has_regexp = schema.has_regexp(table.name)
         self.fold = schema.fold
         self.generated: tuple[str, ...] = ()
         """The generated columns that foreign keys use. `select` reads them after the others."""

@@ -49,7 +49,7 @@ class TimeZoneErrors:
             raise EnvironmentFault(
                 "A time zone that the schema names cannot be read here: "
                 f"{error}. Is tzdata installed?"
-            )
+            ) from error
 
 
 def _recording_errors(function: Callable[..., Any], errors: list[Exception]) -> Callable[..., Any]:

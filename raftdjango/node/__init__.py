@@ -13,5 +13,6 @@ Start reading at `process.py`, which runs one `Group` (`group.py`) for each repl
     members/         joining and leaving, and the cluster's level
     snapshots/       copies of the whole database, sent to and received from other nodes
     verify/          comparing the members' databases
+    stuck/           rejecting an entry that no member can apply
     health/          faults, free space, readiness and status
 """

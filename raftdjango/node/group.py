@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftcore.effects import RoleChanged
 from raftcore.types import Role
+from raftdjango.applier import Gate
 from raftdjango.entries import member_name
 from raftdjango.node.bootstrap.driver import BootstrapDriver
 from raftdjango.node.health.faults import FaultHandler
@@ -44,6 +45,9 @@ from raftdjango.node.snapshots.send import SnapshotSender
 from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.node.startup_checks import sync_database
 from raftdjango.node.state import GroupState
+from raftdjango.node.stuck.crashes import CrashCounter
+from raftdjango.node.stuck.record import RejectionRecord
+from raftdjango.node.stuck.rejection import Rejection
 from raftdjango.node.verify.compare import Verifier
 from raftdjango.node.worker_socket.server import WorkerSocket
 from raftdjango.node.worker_socket.sessions import WorkerSession
@@ -108,6 +112,7 @@ class Group:
         self._build_requests()
         self._build_members()
         self._build_snapshots()
+        self._build_rejection()
         self._build_health()
         self._build_endpoints(transport)
 
@@ -141,7 +146,7 @@ class Group:
             self._loop,
             members=opened.read_members,
             on_applied=self._on_applied,
-            on_fault=self.faults.on_applier_fault,
+            on_fault=lambda error: self.rejection.on_applier_fault(error),
             name=f"raft-apply-{state.name}",
             now=state.now,
         )
@@ -234,6 +239,33 @@ class Group:
             reopen=partial(self._reopen, None),
         )
 
+    def _build_rejection(self) -> None:
+        opened, state, applier = self.opened, self.state, self.opened.applier
+        record = RejectionRecord(
+            opened.group_dir,
+            first_index=opened.store.first_index,
+            applied_index=state.applied_index,
+        )
+        self._crashes = CrashCounter(opened.group_dir, last_index=opened.store.last_index)
+        applier.gate = Gate(record.rejected, self._crashes.on_entry)
+        self._long_entry: LongEntry = LongEntry(
+            state.name, lambda: None if self.rejection.has_failed else applier.current, state.now
+        )
+        self.rejection: Rejection = Rejection(
+            state,
+            self.raft_loop,
+            applier=applier,
+            log=opened.store,
+            record=record,
+            roster=self.roster,
+            long_entry=self._long_entry,
+            send=self._send,
+            delay_requests=lambda why: self.proposals.close(NodeRefusal(Reason.BUSY, why)),
+            on_fault=self.faults.on_applier_fault,
+            reopen=partial(self._reopen, None),
+            fail_node=self._fail_node,
+        )
+
     def _build_health(self) -> None:
         self.readiness = Readiness(
             self.state,
@@ -245,8 +277,6 @@ class Group:
             held_up=self._held_up,
             on_caught_up=self.locks.on_applied,
         )
-        applier = self.opened.applier
-        self._long_entry = LongEntry(self.state.name, lambda: applier.current, self.state.now)
         self._report = StatusReport(
             state=self.state,
             roster=self.roster,
@@ -259,18 +289,25 @@ class Group:
             locks=self.locks,
             held_up=self._held_up,
             long_entry=self._long_entry,
+            rejection=self.rejection,
             queues=self._queue_sizes,
         )
 
     def _build_endpoints(self, transport: Callable[[Receiver], PeerTransport]) -> None:
         state, settings = self.state, self.opened.settings
-        self.copies = CopyRequests(self.uploads, self.verifier, self.snapshots)
+        self.copies = CopyRequests(
+            self.uploads,
+            self.verifier,
+            self.snapshots,
+            partial(self._loop.call_soon_threadsafe, self.rejection.reject),
+        )
         inbox = PeerInbox(
             state,
             self.raft_loop,
             self._writes,
             overloaded=self._is_overloaded,
             on_facts=self._facts.receive,
+            on_stuck=self.rejection.on_report,
             on_not_member=self._on_not_member,
         )
         self.transport: PeerTransport = transport(inbox)
@@ -340,6 +377,7 @@ class Group:
             self._started = False
             await self.transport.stop()
         self.applier.stop()
+        self._crashes.close()
         self.uploads.close()
         self.snapshots.close()
         self.verifier.stop()
@@ -442,6 +480,7 @@ class Group:
         if len(self.reads):
             self.reads.sweep()
         self.locks.sweep()
+        self.rejection.tick()
         self._ticks += 1
         if self._ticks % READY_TICKS == 0 or not self.readiness.was_ready:
             self._advance_bootstrap()
@@ -528,4 +567,4 @@ class Group:
         """Replace the database with another member's snapshot as of `index_min` or later."""
         # The snapshot may be as old as the applied index, so the log must keep all later entries.
         self.compaction.end()
-        self._reopen(max(self.state.applied_index, index_min))
+        self._reopen(max(self.state.applied_index, index_min, self.rejection.applied_elsewhere))

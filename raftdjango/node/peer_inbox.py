@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.messages import AppendEntries, Message
 from raftdjango.node.transport.interface import Forward
-from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts
+from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts, StuckEntry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -29,6 +29,7 @@ class PeerInbox:
         *,
         overloaded: Callable[[], bool],
         on_facts: Callable[[str, MemberFacts], None],
+        on_stuck: Callable[[str, StuckEntry], None],
         on_not_member: Callable[[int], None],
     ) -> None:
         self._state = state
@@ -38,6 +39,7 @@ class PeerInbox:
         self._locks = writes.locks
         self._overloaded = overloaded
         self._on_facts = on_facts
+        self._on_stuck = on_stuck
         self._on_not_member = on_not_member
 
     def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
@@ -59,6 +61,8 @@ class PeerInbox:
                 self._locks.on_lock_message(sender, item)
             elif isinstance(item, MemberFacts):
                 self._on_facts(sender, item)
+            elif isinstance(item, StuckEntry):
+                self._on_stuck(sender, item)
 
     def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
         """Schedule a retry of the proposals among items that may not have arrived."""

@@ -31,18 +31,17 @@ def test_a_full_disk_is_the_environments_fault(replica, tmp_path):
     node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
     pages = node.select("PRAGMA page_count")[0][0]
     node.connection.execute(f"PRAGMA max_page_count = {pages + 2}")
-    before = node.dump()
     entries = node.entries(
         [node.command(Insert(T, (1, 1))), node.command(Insert(T, (2, b"x" * 100_000)))]
     )
     with pytest.raises(EnvironmentFault, match="SQLITE_FULL") as caught:
         node.applier.apply_batch(entries)
-    assert caught.value.applied == []
-    assert node.dump() == before
-    assert node.applier.state.applied_index == 1
+    assert [each.index for each in caught.value.applied] == [2], "the entries before the faulty one"
+    assert node.select("SELECT * FROM t") == [(1, 1)]
+    assert node.applier.state.applied_index == 2
     node.connection.execute("PRAGMA max_page_count = 100000")
-    kinds = [applied.verdict.kind for applied in node.applier.apply_batch(entries)]
-    assert kinds == [VerdictKind.APPLIED] * 2, "the same entries, once there is room"
+    (applied,) = node.applier.apply_batch(entries[1:])
+    assert applied.verdict.kind is VerdictKind.APPLIED, "the same entry, once there is space"
 
 
 def test_what_was_committed_before_the_fault_is_told(replica, tmp_path):

@@ -42,6 +42,8 @@ KEYS_LEVEL = 2
 """From this format level on, the applier can choose the keys of inserted rows."""
 SQLITES_OWN = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
 """The functions and collations that a condition may use, if the project has not replaced them."""
+SHORT_SQL_MAX = 400
+"""A longer condition may be nested too deeply for SQLite, so the worker compiles it first."""
 
 _TARGET = re.compile(rf"(INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})")
 """How Django begins a write. Statements in any other spelling are executed by the worker."""
@@ -159,7 +161,13 @@ class BlindWriter:
             SQLITES_OWN
         ):
             return None
-        return change_where(table, statement.sql, statement.params)
+        operation = change_where(table, statement.sql, statement.params)
+        if operation is not None and len(statement.sql) > SHORT_SQL_MAX:
+            try:
+                self._local.explainer.program(statement.sql, statement.params)
+            except sqlite3.Error:
+                return None  # Executing it will show the error.
+        return operation
 
     def _inserts(self, table: BlindTable, statement: UserStatement) -> tuple[BlindInsert, ...]:
         insert, params, spec = read_insert(statement.sql), statement.params, table.spec

@@ -26,6 +26,7 @@ from raftdjango.conf import ENGINE, database_path, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.formatting import format_number, format_size, format_table
 from raftdjango.management.progress import ProgressLine
+from raftdjango.management.reject_text import format_stuck_entry
 from raftdjango.management.status_text import format_members, format_status
 from raftdjango.ops.backup import back_up, check_not_diverged
 from raftdjango.ops.backup_storage import check_name_unused, downloaded, find_storage, upload
@@ -37,6 +38,7 @@ from raftdjango.ops.recover import (
     read_surviving_state,
     recover,
 )
+from raftdjango.ops.reject import find_stuck_entry, reject
 from raftdjango.ops.restore import begin_restore
 from raftdjango.ops.restore_preview import TableChange, table_changes
 from raftdjango.ops.resync import resync
@@ -310,6 +312,31 @@ class Command(BaseCommand):
                 f"index {index:,}."
             )
 
+    def handle_reject(
+        self,
+        alias: str,
+        *,
+        index: int,
+        lost: list[str],
+        json: bool,
+        yes: bool,
+        timeout: float,
+        **options: Any,
+    ) -> None:
+        """Show the entry on which all nodes are stuck, ask, and have all of them reject it."""
+        entry = find_stuck_entry(alias, index, lost, timeout_s=timeout)
+        if not json:
+            self.stdout.write(format_stuck_entry(entry, lost))
+        self._confirm("Reject this write on all nodes?", yes=yes)
+        reject(alias, entry["index"], lost, timeout_s=timeout)
+        if json:
+            self._write_json({"rejected": entry})
+        else:
+            self.stdout.write(
+                f"Entry {entry['index']} is rejected: it has changed nothing, and the nodes go on "
+                "with the later ones. Mend the code that wrote it, or it will come again."
+            )
+
     def handle_recover(
         self, alias: str, *, database: str | None, json: bool, yes: bool, **options: Any
     ) -> None:
@@ -420,6 +447,24 @@ def _add_verbs(verbs: _SubParsersAction[Any], common: ArgumentParser) -> None:
         help="have this machine copy another member's database",
     )
     resyncing.add_argument("--yes", action="store_true", help="do not ask")
+    rejecting = verbs.add_parser(
+        "reject",
+        parents=[common],
+        help="have all nodes reject the entry on which they are stuck",
+        description="Shows the entry on which all nodes are stuck, asks, and has all of them "
+        "reject it. Refuses if any member has applied it.",
+    )
+    rejecting.add_argument(
+        "index", nargs="?", type=int, default=0, help="refuse if the stuck entry is another one"
+    )
+    rejecting.add_argument(
+        "--lost",
+        action="append",
+        default=[],
+        metavar="ID",
+        help="do without this member, which is gone for good, and remove it",
+    )
+    rejecting.add_argument("--yes", action="store_true", help="do not ask")
     recovering = verbs.add_parser(
         "recover",
         parents=[common],

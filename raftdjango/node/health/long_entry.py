@@ -56,6 +56,11 @@ class LongEntry:
                 ", ".join(self._tables) or "unknown",
             )
 
+    @property
+    def index(self) -> int:
+        """The index of the entry that is taking long, or 0."""
+        return 0 if self._tables is None else self._index
+
     def facts(self) -> dict[str, Any] | None:
         """Return the status of the entry that is taking long, or None if none is."""
         if self._tables is None:

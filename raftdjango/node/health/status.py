@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.leader_facts import LeaderFacts
     from raftdjango.node.raft.log_writer import LogWriter
     from raftdjango.node.state import GroupState
+    from raftdjango.node.stuck.rejection import Rejection
     from raftdjango.node.verify.compare import Verifier
     from raftdjango.wire.peer_pb2 import MemberFact, MemberFacts
     from raftdjango.write_lock.node import Locks
@@ -46,6 +47,7 @@ class StatusReport:
     held_up: Callable[[], str]
     """Names the process that keeps the applier waiting, or returns ""."""
     long_entry: LongEntry
+    rejection: Rejection
     queues: Callable[[], dict[str, int]]
 
     def facts(self) -> dict[str, Any]:
@@ -87,6 +89,7 @@ class StatusReport:
             "suspect": self.verifier.is_suspect,
             "compared_index": self.verifier.equal_at or None,
             "long_entry": self.long_entry.facts(),
+            **self.rejection.facts(),
             "queues": self.queues(),
             "turns": self.locks.keeper.status(),
             "write_lock_holder": self.held_up() or None,

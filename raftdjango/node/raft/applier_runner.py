@@ -5,9 +5,9 @@ costs about as much as applying them. A thread applies larger batches, and any t
 because another process holds SQLite's write lock. Only one of the two applies at a time, which
 keeps the order of the log and keeps the connection to one thread at a time.
 
-No entry is ever skipped. If the environment fails, as with a full disk or a damaged file, applying
-stops and the node reports the fault. It resumes only when the group is reopened: after a restart,
-or automatically once a full disk has free space.
+A node never skips an entry on its own. If one fails, applying stops and the node reports the fault.
+It resumes only when the group is reopened: after a restart, once a full disk has free space, or
+when all members have rejected the entry.
 """
 
 from __future__ import annotations

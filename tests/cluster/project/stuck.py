@@ -1,0 +1,30 @@
+"""Settings under which a file in a node's folder decides what SQL's `REVERSE()` does there."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+
+from django.db.backends.sqlite3 import _functions
+
+from tests.cluster.project.settings import *  # noqa: F403
+from tests.cluster.project.settings import DATABASES
+
+SCRIPTS = "tests.cluster.stuck"
+_FOLDER = Path(DATABASES["default"]["NAME"]).parent
+
+
+def _reverse(text: str) -> str:
+    while (_FOLDER / "hang").exists():
+        time.sleep(0.02)
+    if (_FOLDER / "die").exists():
+        os._exit(9)
+    if (_FOLDER / "fail").exists():
+        raise MemoryError
+    return text[::-1]
+
+
+if "raftnode" in sys.argv:
+    _functions._sqlite_reverse = _reverse

@@ -95,6 +95,8 @@ class HttpServer:
         if settings.speaks_tls:
             self.certificate = ServerCertificate(settings)
             self.certificate.log()
+        elif settings.cert_file:
+            logger.warning("CERT_FILE is not used, since %s is no https address.", settings.url)
         self._listener = bind(*settings.listen_address, secret=settings.secret)
         self._listener.listen(CONNECTIONS_MAX)
         self.address = self._listener.getsockname()[:2]

@@ -370,7 +370,6 @@ class Lane:
     async def _send_by_post(self, why: CallRefused) -> None:
         """Send the queued items in POST requests for `POST_S` seconds."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + POST_S
         caller = PostClient(self._post_timeout_s, self._peer, self._signer)
         thread = ThreadPoolExecutor(1, f"raft-post-{self._peer.node_id}")
         try:
@@ -378,6 +377,7 @@ class Lane:
             empty = encode_batch([], bootstrap_nodes=self._bootstrap_nodes)
             await loop.run_in_executor(thread, caller.post, empty, self._owner.identity)
             self._peer.note_failure(self.name, NO_STREAM, f"{SLOW_REQUESTS}: {why}", self._url)
+            until = loop.time() + POST_S
             while loop.time() < until:
                 if self._queue:
                     for batch in self._next_batches():

@@ -11,6 +11,7 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.ops.plain_sqlite import make_ordinary
 from tests.simulated_nodes.clockwork import PROCESS
+from tests.simulated_nodes.machine import GROUP
 from tests.simulated_nodes.workers import Worker
 
 DIGEST_BYTES = 32
@@ -55,6 +56,8 @@ def write_by_hand(world, machine) -> None:
     """
     staying = len(world.machines) - len(world.leaving)
     if staying > 2 and not world.coverage[BY_HAND] and machine.serves:
+        if machine.node.groups[GROUP].opened.connection.in_transaction:
+            return  # The applier is in a slow entry, and has SQLite's write lock.
         with closing(sqlite3.connect(machine.database)) as shell:
             if not shell.execute("PRAGMA table_info(note)").fetchall():
                 return  # A power cut took it, and the log has not brought it back yet.

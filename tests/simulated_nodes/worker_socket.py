@@ -68,9 +68,12 @@ class SimulatedStream:
 
     def ask(self, request, deadline: float):
         self._sequence += 1
-        request.sequence = sequence = self._sequence
+        request.sequence = self._sequence
         self._channel.call(self._take, request.SerializeToString())
-        while (answer := self._answers.pop(sequence, None)) is None:
+        return self.next_answer(deadline)
+
+    def next_answer(self, deadline: float):
+        while (answer := self._answers.pop(self._sequence, None)) is None:
             left = deadline - the_loop().time()
             if not self.is_open:
                 raise ConnectionLost("the raftnode closed the connection")

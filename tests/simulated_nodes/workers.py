@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 
 from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.client.local_database import connect_read_only
@@ -77,6 +77,11 @@ class Worker:
             # Its machine has a new disk, and no database yet.
             self._world.coverage["a worker found no database"] += 1
 
+    def write_blindly(self) -> None:
+        """Insert a row, unless the write is sent back."""
+        with suppress(LockedOut):
+            self._insert(may_stage=False)
+
     def transact(self) -> None:
         Transaction(self._world, self._machine, self, self._rng).run()
 
@@ -85,20 +90,25 @@ class Worker:
         proposal_id = proposal_id or proposal_ids.next()
         command = encode_command(Command(proposal_id, expires_at_ms, body))
         return self.client.propose(
-            proposal_id, command, timeout_s=timeout_s, may_send_back=may_send_back
+            proposal_id,
+            command,
+            timeout_s=timeout_s,
+            may_send_back=may_send_back,
+            patient=self._world.has_slow_entries,
         )
 
     def next_key(self) -> int:
         self._made += 1
         return self._number * KEYS_APART + self._made
 
-    def _insert(self) -> None:
+    def _insert(self, *, may_stage: bool = True) -> None:
         promises, cuts = self._world.promises, self._machine.power_cuts
         key = self.next_key()
         text = f"{key} " + "x" * self._rng.choice((1, 10, 1000, 20_000))
         promises.refused.add(text)
         version, insert = promises.version, BlindInsert(NOTES, (0, 1), (key, text))
-        if self._world.seed % 5 in {1, 4} and key % 3 == 0 and self.client.level() >= STAGED_LEVEL:
+        may_stage &= self._world.seed % 5 in {1, 4}
+        if may_stage and key % 3 == 0 and self.client.level() >= STAGED_LEVEL:
             try:
                 self.propose(Stage(key, ((key, text),)))
             except CommitUncertain:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftdjango.applier.digests import tables_digest
+from raftdjango.applier.state_machine import StateMachine
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.entries import (
     LEVEL,
@@ -28,7 +29,7 @@ from raftdjango.node import group as group_module
 from raftdjango.node.raft import applier_runner, compaction, log_writer
 from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.write_lock.leader import SILENCE_S
-from tests.simulated_nodes import files
+from tests.simulated_nodes import files, slow_entries
 from tests.simulated_nodes.clockwork import Event, Loop, Thread, Violation, sleep
 from tests.simulated_nodes.machine import COMPARE_S, Machine
 from tests.simulated_nodes.network import Network
@@ -104,6 +105,7 @@ class World:
             self.network.lossy = False
         self.is_undisturbed = self.is_gentle
         """While this holds, no write may fail, no lock may be lost, and no holder may meet a conflict."""
+        self.has_slow_entries = seed % 8 == 3 and not self.is_gentle
         self.promises = None
         self.is_quiet = False
         self.applied: dict[int, tuple] = {}
@@ -126,6 +128,8 @@ class World:
             (group_module.Group, "_on_applied"): _watching(self.on_applied, "_on_applied"),
             (group_module.Group, "_on_role"): _watching(self.on_role, "_on_role"),
         }
+        if self.has_slow_entries:
+            watched[StateMachine, "apply"] = slow_entries.apply_slowly
         if self.plan.by_threads:
             watched[log_writer, "LOG_INLINE_ENTRIES_MAX"] = 0
             watched[applier_runner, "APPLY_INLINE_ENTRIES_MAX"] = 0
@@ -158,6 +162,8 @@ class World:
         try:
             self._in_a_thread(self._form, FORMING_S)
             threads = [Thread(target=self._work, args=(number,)) for number in range(plan.workers)]
+            if self.has_slow_entries:
+                threads.append(Thread(target=self._propose_slow_entry))
             self._started = threads
             self._in_a_thread(self._disturb, plan.duration_s + 60)
             self._in_a_thread(self._calm_down, 2 * CALM_S)
@@ -213,6 +219,10 @@ class World:
     def _work(self, number: int) -> None:
         machine = self.machines[number % len(self.machines)]
         Worker(self, machine, number + 1).run()
+        self.ended += 1
+
+    def _propose_slow_entry(self) -> None:
+        slow_entries.amid_faults(self)
         self.ended += 1
 
     # -- faults
@@ -394,6 +404,8 @@ class World:
             thread.start()
         for thread in threads:
             thread.join()
+        if self.has_slow_entries:
+            slow_entries.without_faults(self)
         while not self._is_level() or any(m.status()["turns"]["waiting"] for m in self.machines):
             sleep(0.1)
 

@@ -14,6 +14,7 @@ from django.core.wsgi import get_wsgi_application
 from django.db import IntegrityError, connection, connections, models
 
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from tests.cluster.growing.scripts import migrate  # noqa: F401 - a script
 from tests.workloads.history import UNEXPECTED, Outcome, Recorder
 from tests.workloads.kinds import WORKLOADS
 from tests.workloads.kinds.base import Client, Declined

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tests.waiting import wait_until
 from tests.workloads.cluster import WorkloadCluster
+from tests.workloads.long_migration import long_migration
 
 Fault = Callable[[WorkloadCluster, random.Random], str]
 
@@ -277,6 +278,7 @@ FAULTS: dict[str, Fault] = {
     "kill-clients": kill_clients,
     "pause-clients": pause_clients,
     "change-schema": change_schema,
+    "long-migration": long_migration,
     "replace-machine": replace_machine,
     "resync": resync,
     "restore": restore,

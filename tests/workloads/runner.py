@@ -151,6 +151,7 @@ def assert_whole(cluster: Cluster) -> None:
     """SQLite itself finds nothing wrong with any database."""
     for name in cluster.names:
         connection = sqlite3.connect(f"file:{cluster.database(name)}?mode=ro", uri=True)
+        connection.create_function("reverse", 1, lambda text: text[::-1], deterministic=True)
         try:
             assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)], name
             assert connection.execute("PRAGMA foreign_key_check").fetchall() == [], name

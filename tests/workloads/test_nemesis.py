@@ -50,7 +50,7 @@ class Unmoved:
 NEEDS_PROOF = sorted(
     FAULTS.keys()
     - {"kill-follower", "kill-clients", "pause-clients", "change-schema", "replace-machine"}
-    - {"resync", "restore", "recover"}
+    - {"resync", "restore", "recover", "long-migration"}
 )
 """The others are what the harness does and waits for, or are seen in real databases."""
 

@@ -70,7 +70,7 @@ def error_response(error: Exception, *, challenge: str | None = None) -> Respons
     if challenge and status_code == status.HTTP_401_UNAUTHORIZED:
         headers["WWW-Authenticate"] = challenge
     if isinstance(error, exceptions.Throttled):
-        headers["Retry-After"] = str(error.wait)
+        headers["Retry-After"] = str(error.wait)  # type: ignore[attr-defined]
     return Response(
         error_body(code, detail),
         status=status_code,

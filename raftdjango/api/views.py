@@ -282,7 +282,7 @@ class HealthView(EndpointView):
     http_method_names = ["get", "head", "options"]
     get: Callable[..., Response]
 
-    def options(self, request: Request, *args: Any, **kwargs: Any) -> Response:
+    def options(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Response:
         """Respond as to GET, because HAProxy checks with OPTIONS by default."""
         return self.get(request)
 

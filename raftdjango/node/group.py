@@ -276,6 +276,7 @@ class Group:
             verifier=self.verifier,
             held_up=self._held_up,
             on_caught_up=self.locks.on_applied,
+            peer_faults=lambda: self.transport.faults(),
         )
         self._report = StatusReport(
             state=self.state,

@@ -18,6 +18,7 @@ from raftdjango.node.data_dir import check_socket_path, sync_folder
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartRefused
 from raftdjango.node.healing.aside import is_lost
 from raftdjango.node.http.address import check_address
+from raftdjango.node.http.tls import ServerCertificate
 from raftdjango.sql.integrity import may_be_damage
 
 if TYPE_CHECKING:
@@ -37,6 +38,9 @@ STOP_INDEX_FILE = "shown"
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
     """Run the checks that write nothing, and raise `StartRefused` if one fails."""
     check_address(settings)
+    if settings.speaks_tls:
+        # Refuse unusable files now, before a machine that joins has become a member.
+        ServerCertificate(settings)
     for name, database in databases.items():
         check_socket_path(settings.socket_path(name))
         check_rights(settings.group_dir(name), database)

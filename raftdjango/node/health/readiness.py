@@ -44,6 +44,7 @@ class Readiness:
         verifier: Verifier,
         held_up: Callable[[], str],
         on_caught_up: Callable[[], None],
+        peer_faults: Callable[[], dict[str, str]],
     ) -> None:
         """`held_up` names the process that keeps the applier waiting, or returns ""."""
         self._state = state
@@ -54,6 +55,8 @@ class Readiness:
         self._verifier = verifier
         self._held_up = held_up
         self._on_caught_up = on_caught_up
+        self.peer_faults = peer_faults
+        """Returns why calls fail, by the name of each peer that is not merely down."""
         self._is_catching_up = False
         self.was_ready = False
         """Whether the group was ready at the last `check`."""
@@ -97,10 +100,16 @@ class Readiness:
         if roster.is_left_out:
             return roster.left_out
         if status.leader is None:
-            return "no leader is known: most likely no majority of the nodes can be reached"
+            return self._no_leader()
         if not state.cluster_id:
             return "the cluster has not formed yet"
         return self._lag(status)
+
+    def _no_leader(self) -> str:
+        if faults := self.peer_faults():
+            calls = [f"It calls {name} {fault}" for name, fault in faults.items()]
+            return ". ".join(["no leader is known", *calls])
+        return "no leader is known: most likely no majority of the nodes can be reached"
 
     def _lag(self, status: Status) -> str:
         """Describe how far the database is behind, or return "" if the lag is normal."""

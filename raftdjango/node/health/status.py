@@ -80,6 +80,7 @@ class StatusReport:
                 for row in self.roster.rows.values()
                 if row.role is MemberRole.EXPECTED
             },
+            "peer_faults": self.readiness.peer_faults(),
             "members_told_ms": age_ms,
             "disk_low": state.disk_low or state.disk_full,
             "ready": not reason,

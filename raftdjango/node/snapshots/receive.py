@@ -42,7 +42,7 @@ from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.startup import open_log
 from raftdjango.node.startup_checks import forget_stop_index
-from raftdjango.node.transport.calls import CallRefused, Peer, PostClient
+from raftdjango.node.transport.calls import CallRefused, Peer, PostClient, describe_failure
 from raftdjango.node.transport.signing import SignatureRefused, Signer
 from raftdjango.node.transport.transport import copy_path, members_path
 from raftdjango.node.verify.divergence_marker import mark_replaced
@@ -340,7 +340,7 @@ class SnapshotReceiver:
         try:
             reply = caller.post(Batch(join=join).SerializeToString(), self._sender)
         except requests.RequestException as error:
-            raise ConnectionError(f"it does not answer ({type(error).__name__})") from error
+            raise ConnectionError(describe_failure(error)[1]) from error
         finally:
             caller.stop()
         if reply.join is None or not reply.sender.cluster:
@@ -368,7 +368,7 @@ class SnapshotReceiver:
             except requests.RequestException as error:
                 is_over = not wanted.name or time.monotonic() > give_up_at
                 if is_over or self._stop.wait(ASK_AGAIN_S):
-                    raise ConnectionError(f"it does not answer ({type(error).__name__})") from error
+                    raise ConnectionError(describe_failure(error)[1]) from error
                 continue
             if reply.sender.cluster != self.identity.cluster_id:
                 raise UnusableSnapshot("it belongs to another cluster")

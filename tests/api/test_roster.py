@@ -17,7 +17,7 @@ from raftcore.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from raftdjango.entries import MemberRole
+from raftdjango.entries import MemberRole, member_id
 from raftdjango.node.bootstrap.decisions import PeerRefused, Roster, digest_of_nodes, sorted_nodes
 from raftdjango.node.members.table import MemberRow
 
@@ -114,6 +114,23 @@ def test_two_clusters_never_mix() -> None:
     assert error.code == "wrong_cluster"
     assert X.hex() in error.detail
     assert Y.hex() in error.detail
+
+
+def test_a_successor_is_told_to_wait_and_not_to_change_anything() -> None:
+    host = node("n1", nodes={"n1": URLS["n1"]})
+    host.set_cluster(X, {"n1": URLS["n1"]})  # The cluster has grown since it was formed.
+    new, stray = node("n2", disk="b"), node("n2", disk="c")
+    incarnation = new.identity.incarnation
+    first = [MemberRow(name, url, b"a" * 16) for name, url in URLS.items()]
+    host.set_members(first)
+    assert "raftctl replace n2" in refusal(host, new).detail
+    for row in (
+        MemberRow(member_id("n2", b""), URLS["n2"], role=MemberRole.EXPECTED),
+        MemberRow(member_id("n2", incarnation), URLS["n2"], incarnation),
+    ):
+        host.set_members([*first, row])
+        assert "nothing needs to be done" in refusal(host, new).detail
+    assert "another DATA_DIR" in refusal(host, stray).detail
 
 
 def test_a_stranger() -> None:

@@ -74,6 +74,10 @@ def test_a_lost_machine_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     assert "no majority" in refused.stderr
     cluster.raftctl("n3", "replace", "n2")
     wait_until(lambda: is_voter(cluster, "n2"), "n2 to have a vote again")
+    wait_until(
+        lambda: any("done: node n2 is a voting" in cluster.log_of(name) for name in ("n1", "n3")),
+        "the leader to say that it is done",
+    )
     writers.progress()
     acknowledged, failed = writers.finish()
     assert failed == []

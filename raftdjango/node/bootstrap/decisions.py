@@ -31,7 +31,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftcore.messages import AppendEntries, Heartbeat, PreVote, RequestVote, TimeoutNow
-from raftdjango.entries import FormCluster, MemberRole, member_name
+from raftdjango.entries import FormCluster, MemberRole, member_id, member_name
 from raftdjango.node.data_dir import sync_folder
 from raftdjango.node.members.table import MemberRow
 from raftdjango.node.transport.signing import PeerIdentity
@@ -207,8 +207,8 @@ class Roster:
         name = self.identity.node_id
         return (
             f"node {name!r} is not in the cluster that the others have formed, and waits to be "
-            f"let in. On another machine, run manage.py raftctl replace {name} if its disk was "
-            f"lost, or manage.py raftctl add {name} URL if it is new"
+            "let in. Unless that is done already, run on another machine manage.py raftctl "
+            f"replace {name} if its disk was lost, or manage.py raftctl add {name} URL if it is new"
         )
 
     def addresses(self, name: str) -> tuple[str, ...]:
@@ -256,6 +256,24 @@ class Roster:
 
     def admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes] = tuple) -> None:
         """Raise `PeerRefused` unless `peer` may take part. Store a new incarnation."""
+        try:
+            self._admit(peer, peer_nodes)
+        except PeerRefused as refusal:
+            if not self._is_joining(peer):
+                raise
+            raise PeerRefused(
+                refusal.code,
+                f"Node {peer.node_id!r} has no copy of the database yet. It is expected, and joins "
+                "by itself: nothing needs to be done.",
+            ) from None
+
+    def _is_joining(self, peer: PeerIdentity) -> bool:
+        """Return whether a new machine is expected or let in, and still waits for its copy."""
+        ids = {member_id(peer.node_id, b""), member_id(peer.node_id, peer.incarnation)}
+        rows = [self.rows[each] for each in ids & self.rows.keys()]
+        return not peer.cluster and any(row.role is not MemberRole.LEAVING for row in rows)
+
+    def _admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes]) -> None:
         me = self.identity
         if me.cluster and peer.cluster and me.cluster != peer.cluster:
             raise PeerRefused(

@@ -66,6 +66,8 @@ class MembershipChanges:
         self._send = send
         self._url = url.rstrip("/")
         self._silent_ms = silent_ms
+        self._promoted = ""
+        """The member whose promotion this leader has begun, and not yet reported as done."""
 
     def join(self, name: str, incarnation: bytes, request: Join, settled: Settled) -> None:
         """Propose to admit a machine, which replaces an absent member of the same name.
@@ -176,6 +178,9 @@ class MembershipChanges:
         """As the leader, make the next change that the table of members asks for, if any."""
         if status.membership_pending or status.transferring or self._state.level < MEMBERS_LEVEL:
             return
+        promoted, self._promoted = self._promoted, ""
+        if promoted in status.membership.voters:
+            logger.info("The change is done: node %s is a voting member.", member_name(promoted))
         for change in self._needed_changes(status):
             try:
                 self._core.change_membership([change], monotonic_ms())
@@ -184,6 +189,7 @@ class MembershipChanges:
                 logger.debug("%s was refused: %s", change, refusal)
                 continue
             logger.info("The members change: %s %s", type(change).__name__, change.id)
+            self._promoted = change.id if isinstance(change, Promote) else ""
             return
 
     def _needed_changes(self, status: Status) -> Iterator[Change]:

@@ -9,12 +9,14 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from raftdjango.systems import IS_UNIX
+
 RUN_AS_ONE = "run both as one user"
 
 
 def this_user() -> str:
     """Return the name of the user that this process runs as."""
-    return _user_name(os.geteuid())
+    return _user_name(os.geteuid() if IS_UNIX else 0)
 
 
 def owner_of(path: Path) -> str:
@@ -55,6 +57,8 @@ def _may(path: Path, needed: int) -> bool:
 
 
 def _user_name(user: int) -> str:
+    if not IS_UNIX:  # Windows reports the same owner for all files.
+        return "this user"
     import pwd  # Imported late: Windows has no `pwd`, and projects may be tested there.
 
     try:

@@ -16,6 +16,7 @@ from raftdjango.checks.validators import (
     NAME_PATTERN,
     NAME_RULE,
 )
+from raftdjango.systems import IS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -86,7 +87,7 @@ def _check_data_dir(settings: LenientSettings) -> Iterator[CheckMessage]:
     if data_dir.exists() and not data_dir.is_dir():
         message = f"RAFTDJANGO['DATA_DIR'] is not a folder: {data_dir}."
         yield error("E014", message, "Name a folder that belongs to this node alone.")
-    for group in _groups().values():
+    for group in _groups().values() if IS_UNIX else ():
         path = data_dir / group / "node.sock"
         if (size := len(os.fsencode(path))) > SOCKET_PATH_BYTES_MAX:
             yield error(

@@ -4,14 +4,15 @@
 * A raftnode that was never started will not come. The worker gives up after `GRACE_S`, so that the
   user need not wait for the whole timeout.
 * A raftnode of another user is not accessible, and a raftnode that is starting cannot wait for
-  itself. In these cases the worker gives up at once.
+  itself. Windows has no raftnode. In these cases the worker gives up at once.
 """
 
 from __future__ import annotations
 
 import logging
-import os
+import socket as sockets
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.client.in_raftnode import waits_for_itself
@@ -22,6 +23,7 @@ from raftdjango.file_permissions import (
     this_user,
     why_inaccessible,
 )
+from raftdjango.systems import IS_UNIX, NEEDS_UNIX, may_be_alive
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -58,7 +60,23 @@ def other_user(socket: Path, database: Path) -> str:
 
 def never_answers(socket: Path, database: Path) -> str:
     """Return an explanation if no raftnode can ever answer this thread, or an empty string."""
+    if not IS_UNIX:
+        return NEEDS_UNIX
     return OWN_PROCESS if waits_for_itself() else other_user(socket, database)
+
+
+def not_served(socket: Path, alias: str) -> str:
+    """Return an explanation if a raftnode answers, but only for other databases, or else ""."""
+    for other in set(socket.parents[1].glob(f"*/{socket.name}")) - {socket}:
+        with suppress(OSError), sockets.socket(sockets.AF_UNIX) as probe:
+            probe.setblocking(False)  # noqa: FBT003
+            if probe.connect_ex(str(other)) == 0:
+                return (
+                    f"this machine's raftnode runs, but does not serve the database {alias!r}; "
+                    "restart it on every machine with the present settings and without "
+                    "--database: manage.py raftnode"
+                )
+    return ""
 
 
 class NodeAbsence:
@@ -75,7 +93,7 @@ class NodeAbsence:
 
         `why` describes the latest failure, for the warning.
         """
-        if waits_for_itself() or first_inaccessible(self._socket):
+        if not IS_UNIX or waits_for_itself() or first_inaccessible(self._socket):
             return True
         if self._is_raftnode_there():
             self._since = None
@@ -99,7 +117,7 @@ class NodeAbsence:
             return False
         except OSError:
             return True
-        return not holder.isdigit() or _is_alive(int(holder))
+        return not holder.isdigit() or may_be_alive(int(holder))
 
     def _ended_lately(self) -> bool:
         try:
@@ -108,13 +126,3 @@ class NodeAbsence:
             return time.time() - self._lock.stat().st_mtime < RESTART_S  # noqa: TID251
         except OSError:
             return False
-
-
-def _is_alive(process: int) -> bool:
-    try:
-        os.kill(process, 0)
-    except (ProcessLookupError, OverflowError):
-        return False
-    except PermissionError:
-        return True
-    return True

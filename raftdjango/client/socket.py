@@ -19,7 +19,7 @@ from django.db import OperationalError
 from raftdjango.client import pool
 from raftdjango.client.interface import INTERRUPTED, LockedOut, Outcome
 from raftdjango.client.local_database import local_outcome, local_state
-from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, other_user
+from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, not_served, other_user
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import VerdictKind, decode_command, decode_verdict
@@ -294,7 +294,8 @@ class SocketClient:
             # The text of a FileNotFoundError would only repeat the path.
             missing = isinstance(lost.__cause__, FileNotFoundError)
             why = self._no_raftnode if missing else f"{self._no_raftnode} ({lost})"
-            raise ConnectionLost(never_answers(self._path, self._database) or why) from lost
+            cause = never_answers(self._path, self._database) or not_served(self._path, self._alias)
+            raise ConnectionLost(cause or why) from lost
         state = local_state(self._database)
         request = worker_pb2.Request()
         request.hello.version = PROTOCOL_VERSION

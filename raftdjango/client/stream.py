@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
+from raftdjango.systems import IS_UNIX, NEEDS_UNIX
 from raftdjango.wire import worker_pb2
 
 if TYPE_CHECKING:
@@ -34,6 +35,8 @@ class Stream:
 
     def __init__(self, path: Path, deadline: float) -> None:
         """Connect to the socket at `path`, or raise `ConnectionLost`."""
+        if not IS_UNIX:
+            raise ConnectionLost(NEEDS_UNIX)
         self._pid = os.getpid()
         self._sequence = 0
         self._buffer = bytearray()
@@ -45,8 +48,10 @@ class Stream:
         except OSError as error:
             self._socket.close()
             raise ConnectionLost(str(error)) from error
-        self._poll = select.poll()
-        self._poll.register(self._socket, select.POLLIN)
+        # eventlet removes `poll`. Python's own `select` would fail from the 1,024th open file on.
+        self._poll = select.poll() if hasattr(select, "poll") else None
+        if self._poll is not None:
+            self._poll.register(self._socket, select.POLLIN)
 
     @property
     def is_ours(self) -> bool:
@@ -61,6 +66,8 @@ class Stream:
         restart of the node would count as possibly accepted.
         """
         # No answer is due, so anything readable is the end of the stream or a last refusal.
+        if self._poll is None:
+            return not select.select([self._socket], [], [], 0)[0]
         return not self._poll.poll(0)
 
     def close(self) -> None:

@@ -15,7 +15,6 @@ gets a new one, so peers can tell a node that has forgotten its votes from the n
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 import sys
@@ -53,6 +52,8 @@ class DataDirLock:
 
     def acquire(self) -> None:
         """Take the lock, or raise `StartRefused` naming the process that holds it."""
+        import fcntl  # Windows has no fcntl, but imports this module for the admin.
+
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

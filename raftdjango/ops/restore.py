@@ -11,7 +11,6 @@ A member that did not receive the file copies another member's database instead.
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 from contextlib import closing, contextmanager
@@ -135,6 +134,8 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
     folder = get_settings().group_dir(group_of(alias)) / "given"
     # Raises `Unreachable` before any work is done if no raftnode is running.
     get_status(alias, timeout_s=timeout_s)
+    import fcntl  # Windows has no fcntl, but imports this module for raftctl and Celery's tasks.
+
     folder.mkdir(mode=0o700, exist_ok=True)
     path = folder / "prepared"
     descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

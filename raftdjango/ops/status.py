@@ -24,6 +24,7 @@ from raftdjango.node.http.tls import ServerCertificate
 from raftdjango.node.transport.calls import new_session
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
+from raftdjango.systems import NEEDS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -99,7 +100,7 @@ def _why_unreachable(error: Exception) -> str:
     # The client words its errors for a write, and this request was none.
     reason = str(error).removeprefix("Nothing was written: ").rstrip(".")
     text = gettext("The raftnode of this machine gives no status: %(reason)s.") % {"reason": reason}
-    if START_COMMAND not in reason and RUN_AS_ONE not in reason:
+    if not any(remedy in reason for remedy in (START_COMMAND, RUN_AS_ONE, NEEDS_UNIX)):
         text += " " + gettext("Is it running?") + " " + start
     return text
 

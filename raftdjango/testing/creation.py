@@ -20,6 +20,7 @@ from django.db.backends.sqlite3 import creation
 from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
 from raftdjango.backends.sqlite3.capture.project_triggers import read_triggers
 from raftdjango.backends.sqlite3.replication import replication_of, substitutes
+from raftdjango.systems import may_be_alive
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -201,15 +202,5 @@ def _remove_abandoned(root: Path) -> None:
     """Remove the folders of killed runs, which would otherwise stay in memory."""
     for folder in root.glob(f"{_PREFIX}-*"):
         process = folder.name.removeprefix(f"{_PREFIX}-")
-        if process.isdigit() and not _is_alive(int(process)):
+        if process.isdigit() and not may_be_alive(int(process)):
             shutil.rmtree(folder, ignore_errors=True)
-
-
-def _is_alive(process: int) -> bool:
-    try:
-        os.kill(process, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True

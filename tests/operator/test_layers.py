@@ -20,7 +20,7 @@ LAYERS = [
     "applier client write_lock",
     "conf exceptions system_tables",
     "entries file_permissions row_names wire",
-    "sql",
+    "sql systems",
 ]
 DEPTH = {part: depth for depth, row in enumerate(LAYERS) for part in row.split()}
 CIRCLE_MAX = 3

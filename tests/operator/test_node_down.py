@@ -99,6 +99,16 @@ def test_a_raftnode_that_was_not_started_is_reported(
     assert GRACE_S <= clock.now < TIMEOUT_S / 2
 
 
+def test_a_raftnode_that_serves_only_other_databases(clock: Clock, settings: Settings) -> None:
+    other = settings.socket_path("ledger")
+    other.parent.mkdir(parents=True)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(other))
+        listener.listen(1000)
+        assert "runs, but does not serve the database 'default'; restart it" in ask(settings)
+    assert "no raftnode answers" in ask(settings), "a killed raftnode leaves its sockets"
+
+
 def test_one_that_ended_lately_is_waited_for(clock: Clock, settings: Settings) -> None:
     lock_with(settings, f"{ended_process()}\n", seconds_ago=1)
     ask(settings)

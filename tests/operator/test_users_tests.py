@@ -152,6 +152,38 @@ PROJECT = {
     """,
 }
 IN_CLASSES, ALL = 8, 9
+LIKE_WINDOWS = """
+    # The standard library goes by sys.platform, so it is imported before names disappear.
+    import asyncio, concurrent.futures.process, ctypes, http.server, multiprocessing.pool, os
+    import pathlib, select, shutil, signal, socket, subprocess, sys, tempfile, time, uuid
+
+    for name in "fcntl grp pty pwd readline resource syslog termios tty uvloop".split():
+        sys.modules[name] = None
+    for module, names in {
+        os: "O_CLOEXEC O_DIRECTORY chown fchmod fchown fdatasync fork getegid geteuid getgid "
+        "getuid killpg nice pread pwrite register_at_fork setsid statvfs sysconf uname",
+        select: "epoll poll POLLIN",
+        signal: "SIGALRM SIGHUP SIGKILL SIGSTOP SIGUSR1 SIGUSR2 alarm setitimer",
+        socket: "AF_UNIX MSG_DONTWAIT SO_REUSEPORT",
+        time: "clock_gettime clock_gettime_ns tzset",
+    }.items():
+        for name in names.split():
+            vars(module).pop(name, None)
+
+    def refuse_as_windows(event, arguments):
+        assert event != "os.kill", "this would send Ctrl-C"
+        if event in ("os.remove", "os.rename") and os.path.isdir("/proc/self/fd"):
+            files = {os.path.realpath(each.path) for each in os.scandir("/proc/self/fd")}
+            assert os.path.realpath(arguments[0]) not in files, f"{arguments[0]} is open"
+
+    sys.addaudithook(refuse_as_windows)
+    import settings
+
+    contrib = "admin auth contenttypes messages sessions".split()
+    settings.INSTALLED_APPS += [f"django.contrib.{name}" for name in contrib]
+    settings.SILENCED_SYSTEM_CHECKS = [f"admin.E{number}" for number in range(400, 420)]
+    import manage
+"""
 
 
 @pytest.fixture
@@ -167,7 +199,7 @@ def project(tmp_path: Path) -> Iterator[Path]:
         shutil.rmtree(root / f"{creation._PREFIX}-kept-{kept}", ignore_errors=True)
 
 
-def run(project: Path, *arguments: str) -> str:
+def run(project: Path, *arguments: str, code: int = 0) -> str:
     environment = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST", "DJANGO"))}
     done = subprocess.run(
         [sys.executable, *arguments],
@@ -178,7 +210,7 @@ def run(project: Path, *arguments: str) -> str:
         timeout=120,
         check=False,
     )
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    assert done.returncode == code, done.stdout[-3000:] + done.stderr[-3000:]
     return done.stdout + done.stderr
 
 
@@ -201,3 +233,14 @@ def test_a_projects_tests_pass_under_pytest(project: Path) -> None:
     for _ in range(2):
         said = run(project, "-m", "pytest", "-p", "no:cacheprovider", "-n", "2", "--reuse-db")
         assert f"{ALL} passed" in said
+
+
+def test_without_what_only_unix_has(project: Path) -> None:
+    (project / "windows.py").write_text(dedent(LIKE_WINDOWS))
+    run(project, "windows.py", "check", "--database", "default")
+    assert "No changes detected" in run(project, "windows.py", "makemigrations")
+    assert f"Ran {IN_CLASSES} tests" in run(project, "windows.py", "test")
+    for command, code in ((["raftnode"], 1), (["migrate"], 1), (["raftctl", "status"], 2)):
+        said = run(project, "windows.py", *command, code=code)
+        assert "needs Linux or macOS" in said
+        assert "Traceback" not in said

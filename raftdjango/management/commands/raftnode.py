@@ -16,6 +16,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.node.errors import StartRefused
+from raftdjango.systems import IS_UNIX, NEEDS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -79,6 +80,8 @@ class Command(BaseCommand):
         **options: Any,
     ) -> None:
         """Run the node. If it cannot start or fails, raise `CommandError` with the reason."""
+        if not IS_UNIX:
+            raise CommandError(f"This system is not supported: {NEEDS_UNIX}.")
         if observer and not join:
             raise CommandError("--observer works only together with --join.", returncode=2)
         self._log_to_stdout(options["verbosity"])

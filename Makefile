@@ -5,6 +5,7 @@ SEEDS ?= 10000
 WORKERS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 PY := $(VENV)/bin/python
 DEV := $(VENV)/.dev
+LOWEST := .venv-lowest
 # PORT counts on the command line only, since many environments have one that means something else.
 PORT_OPTION = $(if $(filter command,$(origin PORT)),--base-port $(PORT))
 
@@ -22,6 +23,15 @@ $(VENV)/.demo $(VENV)/.dev $(VENV)/.docs: $(VENV)/.%: pyproject.toml
 	@$(PY) -m pip install --quiet --disable-pip-version-check --editable '.[$*]'
 	@touch $@
 
+$(LOWEST)/.lowest: pyproject.toml tests/lowest.py
+	@echo "Installing the lowest versions that pyproject.toml allows into $(LOWEST) ..."
+	@$(PYTHON) -m venv --clear $(LOWEST)
+	@$(PYTHON) tests/lowest.py > $(LOWEST)/versions.txt
+	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check \
+		--requirement $(LOWEST)/versions.txt \
+		eventlet gevent hypothesis pytest pytest-django pytest-timeout pytest-xdist redis
+	@touch $@
+
 demo: $(VENV)/.demo ## Run three nodes and the booking site until Ctrl-C (PORT=7000)
 	@$(PY) manage.py demo $(PORT_OPTION) $(ARGS)
 demo-stop: ## Stop a demo that was left running
@@ -36,6 +46,11 @@ test-fast: $(DEV) ## Run the tests that need no real cluster, browser or other p
 	$(PY) -m pytest -n $(WORKERS) -m 'not cluster and not browser' $(ARGS)
 test-slow: $(DEV) ## Run the tests that take minutes each, which `make test` leaves out
 	$(PY) -m pytest -m slow $(ARGS)
+test-lowest: $(LOWEST)/.lowest ## Run Celery's tests and a short suite with the lowest allowed versions
+	$(LOWEST)/bin/python -m pytest -n 3 --dist loadfile --durations=5 tests/tasks \
+		tests/cluster/green_threads.py tests/operator/test_raftcerts.py \
+		tests/cluster/test_everyday.py::test_every_kind_of_write_on_every_node_shows_on_the_others \
+		$(addprefix tests/api/,test_endpoints.py test_http.py test_tls.py) $(ARGS)
 test-django: $(DEV) ## Run those of Django's own tests that write (LABELS=...)
 	$(PY) -m tests.django_suite $(LABELS)
 test-django-live: $(DEV) ## Run Django's own tests on three nodes (LABELS=...)

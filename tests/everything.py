@@ -79,7 +79,10 @@ def plan(*, check: bool, newer: str | None) -> Plan:
     in_process = f"{pytest} -n {2 * PROCESSORS} -m 'not cluster and not browser'"
     unverified = "backends basic bulk_create get_or_create transactions update"
     stages = Plan(
-        preparation={"downloads": f"{python} tests.downloads"},
+        preparation={
+            "downloads": f"{python} tests.downloads",
+            "lowest-venv": f"make .venv-lowest/.lowest PYTHON={shlex.quote(sys.executable)}",
+        },
         untimed={
             **({"check": "make check"} if check else {}),
             "pytest-untimed": f"{python} {pytest} -n {PROCESSORS} {' '.join(untimed)}",
@@ -92,6 +95,7 @@ def plan(*, check: bool, newer: str | None) -> Plan:
         sites={
             "sites": f"{python} tests.sites brief",
             "two-hours": f"{python} tests.tasks.two_hours --minutes 25 --between-s 4",
+            "lowest-versions": "make test-lowest",
         },
         live_suites={
             "django-live": f"{python} tests.django_suite --live brief",

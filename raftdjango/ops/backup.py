@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
@@ -39,22 +40,7 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
             )
             % {"path": database}
         )
-    if target.is_dir():
-        raise CommandRefused(
-            gettext("%(path)s is a folder. Name a file in it.") % {"path": target.absolute()}
-        )
-    if local_state(target) is not None:
-        raise CommandRefused(
-            gettext(
-                "%(path)s is the database of a node, and a backup would take its place. Choose "
-                "another name."
-            )
-            % {"path": target}
-        )
-    if not target.parent.is_dir():
-        raise CommandRefused(
-            gettext("The folder %(path)s does not exist. Make it first.") % {"path": target.parent}
-        )
+    _check_target(target)
     if why := shortage([target.parent], database.stat().st_size + SPARE_BYTES, 1):
         raise CommandRefused(
             gettext("There is not enough free space for a backup: %(why)s. Choose another folder.")
@@ -63,6 +49,8 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
     part = target.with_name(f"{target.name}.part")
     remove_database(part)
     try:
+        if target.exists():  # The backup is as private as the file that it replaces.
+            part.touch(0o600)
         with closing(open_database(database, for_applier=False)) as source:
             # The transaction keeps writes that commit during the copy out of it.
             source.execute("BEGIN")
@@ -77,6 +65,8 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
                 )
             copy_database(source, part, progress=progress)
         _finish_copy(part)
+        with suppress(FileNotFoundError):
+            shutil.copymode(target, part)
         part.replace(target)
         sync_folder(target.parent)
     except (sqlite3.Error, OSError) as error:
@@ -100,6 +90,36 @@ def check_not_diverged(alias: str, *, timeout_s: float) -> None:
                 )
                 % {"why": why}
             )
+
+
+def _check_target(target: Path) -> None:
+    """Refuse a path at which a backup cannot be written, or would do harm."""
+    if target.is_dir():
+        raise CommandRefused(
+            gettext("%(path)s is a folder. Name a file in it.") % {"path": target.absolute()}
+        )
+    if local_state(target) is not None:
+        raise CommandRefused(
+            gettext(
+                "%(path)s is the database of a node, and a backup would take its place. Choose "
+                "another name."
+            )
+            % {"path": target}
+        )
+    for end in ("-wal", "-journal"):
+        # SQLite would apply the earlier database's pages to the backup.
+        if (log := target.with_name(target.name + end)).exists() and log.stat().st_size:
+            raise CommandRefused(
+                gettext(
+                    "%(log)s belongs to a database that is in use or was not closed, and would "
+                    "damage a backup at %(path)s. Choose another name."
+                )
+                % {"log": log, "path": target}
+            )
+    if not target.parent.is_dir():
+        raise CommandRefused(
+            gettext("The folder %(path)s does not exist. Make it first.") % {"path": target.parent}
+        )
 
 
 def _finish_copy(path: Path) -> None:

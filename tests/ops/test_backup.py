@@ -121,3 +121,24 @@ def test_too_little_free_space_is_refused_before_copying(
     monkeypatch.setattr(backup, "shortage", lambda *asked: "9 MiB are free in /backup")
     with pytest.raises(CommandRefused, match=r"9 MiB are free.*another folder"):
         back_up(database, tmp_path / "copy", quiet)
+
+
+def test_an_earlier_file_stays_until_the_new_one_is_checked(database: Path, tmp_path: Path) -> None:
+    target = stock_database(tmp_path / "copy", "DELETE FROM shop_item;")
+    target.chmod(0o640)
+    before = target.read_bytes()
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(CommandRefused, match="damaged"):
+        patch.setattr(backup, "find_damage", lambda copy: "page 3")
+        back_up(database, target, quiet)
+    assert target.read_bytes() == before
+    back_up(database, target, quiet)
+    assert rows(target, "SELECT id FROM shop_item") == [(1,), (2,)]
+    assert target.stat().st_mode & 0o777 == 0o640
+
+
+def test_a_database_with_a_log_is_not_replaced(database: Path, tmp_path: Path) -> None:
+    target = stock_database(tmp_path / "copy", "PRAGMA journal_mode = WAL;")
+    with closing(sqlite3.connect(target, isolation_level=None)) as user:
+        user.execute("DELETE FROM shop_code")
+        with pytest.raises(CommandRefused, match="copy-wal belongs to a database that is in use"):
+            back_up(database, target, quiet)

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 WAL_PAGES = 1000
 """The length of the write-ahead log at which a COMMIT makes a checkpoint. SQLite's default."""
+LONG_S = 0.5
+"""After a migration that took this long, writers do not wait for its checkpoint as well."""
 
 
 class Checkpoints:
@@ -47,6 +49,16 @@ class Checkpoints:
         self.allow_at_commit(allowed=False)
         yield
         self._thread = start_checkpoint(self._connection, remove)
+
+    def make_room(self) -> None:
+        """Before a transaction that may be large, finish what the background thread has begun.
+
+        SQLite then restarts its log. Otherwise that would grow with each of several migrations.
+        """
+        if self._thread is not None:
+            self.wait()
+            self._thread = None
+            self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
     def wait(self) -> None:
         """Wait until the background checkpoint has ended, if there is one."""

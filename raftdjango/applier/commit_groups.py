@@ -36,6 +36,13 @@ class CommitGroup(NamedTuple):
     foreign_keys_on: bool = False
     """Whether SQLite itself checks foreign keys, as it must for replicated statements."""
 
+    def is_migration(self) -> bool:
+        """Return whether the group is a write-set from `migrate`."""
+        command = self.entries[0][1] if self.is_exclusive else None
+        return (
+            command is not None and isinstance(command.body, WriteSet) and bool(command.body.fence)
+        )
+
     def inserts_staged_rows(self) -> bool:
         """Return whether an entry inserts rows that were sent in pieces before it."""
         bodies = [command.body for _, command in self.entries if command is not None]

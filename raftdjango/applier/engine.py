@@ -12,12 +12,13 @@ two nodes reach different verdicts.
 from __future__ import annotations
 
 import sqlite3
+import time
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import restoring
-from raftdjango.applier.checkpoints import Checkpoints
+from raftdjango.applier.checkpoints import LONG_S, Checkpoints
 from raftdjango.applier.commit_groups import CommitGroup, commit_groups
 from raftdjango.applier.errors import (
     OutOfOrder,
@@ -201,6 +202,8 @@ class Applier:
         So a fault is always that of the entry after the applied index.
         """
         self._switch_foreign_keys(on=group.foreign_keys_on)
+        if group.is_migration():
+            self._checkpoints.make_room()
         self._lock.begin()
         try:
             yield from self._commit(group)
@@ -226,6 +229,7 @@ class Applier:
 
     def _commit(self, group: CommitGroup) -> list[Applied]:
         """Apply a group in the transaction that the caller has begun, and commit it."""
+        began = time.monotonic()
         try:
             try:
                 applied = self._apply_entries(group)
@@ -235,8 +239,10 @@ class Applier:
                 self._lock.begin()
                 applied = self._apply_entries(group, lost.verdict)
             self.gate.before_commit(group.entries[-1][0].index)
+            is_long = group.is_migration() and time.monotonic() - began > LONG_S
             try:
-                self._cursor.execute("COMMIT")
+                with self._checkpoints.in_background() if is_long else nullcontext():
+                    self._cursor.execute("COMMIT")
             except sqlite3.IntegrityError as error:
                 if not group.is_exclusive:
                     raise

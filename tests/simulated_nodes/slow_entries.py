@@ -9,6 +9,7 @@ from raftdjango.applier.state_machine import StateMachine
 from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from tests.simulated_nodes.clockwork import PROCESS, Thread, Violation, sleep
+from tests.simulated_nodes.machine import GROUP
 from tests.simulated_nodes.transactions import PATIENCE_S
 from tests.simulated_nodes.workers import Worker
 
@@ -18,11 +19,16 @@ _apply = StateMachine.apply
 
 def apply_slowly(machine: StateMachine, entry, command, *arguments, **options):
     """In place of `StateMachine.apply`. Each node needs its own time for the slow statement."""
-    applied = _apply(machine, entry, command, *arguments, **options)
     body = command.body if command is not None else None
-    if isinstance(body, WriteSet) and body.operations == (SLOW,):
-        sleep(PATIENCE_S * random.Random(f"{PROCESS.get().name} {entry.index}").uniform(1.2, 3))
-    return applied
+    is_slow = isinstance(body, WriteSet) and body.operations == (SLOW,)
+    if is_slow and machine.earlier_verdict(entry, command) is None:
+        process = PROCESS.get()
+        group = process.machine.node.groups.get(GROUP)
+        for _ in range(random.Random(f"{process.name} {entry.index}").randint(6, 15)):
+            # A simulated process that has stopped would keep SQLite's lock.
+            if group is not None and not group.state.stopping:
+                sleep(PATIENCE_S / 5)
+    return _apply(machine, entry, command, *arguments, **options)
 
 
 def amid_faults(world) -> None:

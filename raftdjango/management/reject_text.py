@@ -22,10 +22,10 @@ def format_stuck_entry(entry: Mapping[str, Any], lost: Sequence[str]) -> str:
     lines += [f"  {name} {_STUCK[progress]}" for name, progress in entry["members"].items()]
     if entry["error"]:
         lines.append(f"The error on this machine: {entry['error']}")
-    if entry["began_before_start"]:
+    if entry["restarted"]:
         lines.append(
-            "The entry is older than this raftnode's last start. If all machines have lost power "
-            "or their databases since, it may have been applied and confirmed before that."
+            f"Restarted since the entry came: {', '.join(entry['restarted'])}. If such a machine "
+            "has lost power or its database, it may have applied and confirmed the entry before."
         )
     lines += [
         f"{name} will be removed from the cluster. If it has applied the entry, a write that it "

@@ -53,6 +53,9 @@ def format_status(alias: str, status: Mapping[str, Any], style: Style, timeout_s
                 f"(tables: {', '.join(long['tables']) or 'unknown'}); later writes wait for it"
             )
         )
+    if (stuck := status.get("stuck_entry")) and "applied" not in stuck["members"].values():
+        advice = "If none ever will: manage.py raftctl reject"
+        lines.append(style.WARNING(f"No member has applied entry {stuck['index']} yet. {advice}"))
     lines += map(style.WARNING, connection_warnings(status))
     if healed := status.get("healed"):
         lines.append(style.WARNING(f"{status.get('node')} has {healed}"))

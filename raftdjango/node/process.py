@@ -310,12 +310,15 @@ class RaftNode:
         await self._add(opened, is_from_copy=True).start()
 
     def _add(self, opened: OpenedGroup, *, is_from_copy: bool = False) -> Group:
+        old = self.groups.get(opened.name)
         self.groups[opened.name] = group = Group(
             opened,
             transport=partial(self._make_transport, opened),
             fail_node=self._fail,
             reopen=partial(self._begin_reopening, opened.name),
         )
+        if old is not None:
+            group.rejection.continue_from(old.rejection)
         group.readiness.first_ready = self._first_ready[opened.name]
         group.state.is_from_copy = is_from_copy
         group.state.healed = self._histories[opened.name].last

@@ -20,7 +20,7 @@ from raftcore import align
 from raftcore.storage.errors import StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
-from raftdjango.applier import Applier, EnvironmentFault, open_database
+from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import member_name
@@ -36,6 +36,7 @@ from raftdjango.node.errors import StartRefused
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.snapshots.uploaded import UploadedFiles
+from raftdjango.node.stuck.decision import rejections_in
 from raftdjango.node.transport.calls import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
@@ -229,6 +230,9 @@ def _apply_whole_log(group_dir: Path, database: Path) -> None:
         applier = Applier(live)
         applier.prepare()
         applier.find_file = UploadedFiles(group_dir / "given", database).find
+        applier.gate = Gate(
+            rejections_in(log, max(applier.state.applied_index, log.first_index - 1))
+        )
         apply_log(applier, log, log.last_index)
 
 

@@ -70,12 +70,14 @@ def _why_not(members: dict[str, str], lost: Sequence[str]) -> str:
     return ""
 
 
-def reject(alias: str, index: int, lost: Sequence[str], *, timeout_s: float) -> None:
-    """Have all nodes reject the entry, and wait for their decision."""
-    settings = get_settings()
+def reject(alias: str, entry: dict[str, Any], lost: Sequence[str], *, timeout_s: float) -> None:
+    """Have all nodes reject the entry that the operator has seen, and wait for their decision."""
+    settings, index = get_settings(), entry["index"]
     try:
         with closing(CopyClients(settings, group_of(alias)).to(settings.node_id, [])) as line:
-            line.ask(CopyPart(reject=StuckEntry(index=index, lost=lost)))
+            line.ask(
+                CopyPart(reject=StuckEntry(index=index, lost=lost, restarted=entry["restarted"]))
+            )
     except OSError as error:
         raise CommandRefused(
             f"This machine's raftnode did not take the request: {error}."

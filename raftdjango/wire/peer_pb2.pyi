@@ -207,7 +207,7 @@ class CopyPart(_message.Message):
     def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., refusal: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ..., reject: _Optional[_Union[StuckEntry, _Mapping]] = ...) -> None: ...
 
 class StuckEntry(_message.Message):
-    __slots__ = ("index", "progress", "is_first_attempt", "promised_until_ms", "lost", "reason", "is_answer")
+    __slots__ = ("index", "progress", "is_first_attempt", "promised_until_ms", "lost", "reason", "is_answer", "has_restarted", "restarted")
     class Progress(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         BEHIND: _ClassVar[StuckEntry.Progress]
@@ -225,6 +225,8 @@ class StuckEntry(_message.Message):
     LOST_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     IS_ANSWER_FIELD_NUMBER: _ClassVar[int]
+    HAS_RESTARTED_FIELD_NUMBER: _ClassVar[int]
+    RESTARTED_FIELD_NUMBER: _ClassVar[int]
     index: int
     progress: StuckEntry.Progress
     is_first_attempt: bool
@@ -232,7 +234,9 @@ class StuckEntry(_message.Message):
     lost: _containers.RepeatedScalarFieldContainer[str]
     reason: str
     is_answer: bool
-    def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_answer: bool = ...) -> None: ...
+    has_restarted: bool
+    restarted: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_answer: bool = ..., has_restarted: bool = ..., restarted: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MemberFacts(_message.Message):
     __slots__ = ("term", "last_index", "members", "level", "held", "url", "write_lock")

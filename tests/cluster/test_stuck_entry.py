@@ -76,7 +76,7 @@ def test_an_operator_rejects_an_endless_entry(shared):
             client.propose(*proposal, timeout_s=0.5)
         worker.begin("create_item", "behind")
         index = stuck_entry(shared, "n3", n1="applying", n2="applying")["index"]
-        #Xassert "manage.py raftctl reject" in shared.raftctl("n3", "status")
+        assert "manage.py raftctl reject" in shared.raftctl("n3", "status")
 
         asked = shared.manage("n3", "raftctl", "reject")
         assert f"Entry {index} (tables: project_item):\n  n1 is still applying it" in asked.stdout
@@ -150,7 +150,7 @@ def test_an_entry_that_kills_the_raftnode_can_be_rejected(tmp_path):
             assert cluster.nodes["n1"].wait(60) == 9
             cluster.start()
         assert "has died 3 times in a row" in stuck_entry(cluster, "n1", n1="failed")["error"]
-        assert "older than this raftnode's last start" in cluster.raftctl("n1", "reject", "--yes")
+        assert "Restarted since the entry came: n1." in cluster.raftctl("n1", "reject", "--yes")
         worker.result()
         worker.call("create_item", "after")
         assert not worker.call("has_table", "deadly")

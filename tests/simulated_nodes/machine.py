@@ -104,7 +104,15 @@ class Machine:
         status = self.status()
         return ", ".join(
             f"{name} {status[name]}"
-            for name in ("role", "term", "leader", "applied_index", "last_index", "not_ready")
+            for name in (
+                "role",
+                "term",
+                "leader",
+                "applied_index",
+                "last_index",
+                "not_ready_reason",
+                "stuck_entry",
+            )
             if name in status
         )
 
@@ -125,6 +133,8 @@ class Machine:
         except StartRefused as refused:
             why = f"refused to start: {refused}"
         process.alive = False
+        for group in self.node.groups.values():
+            group.opened.connection.close()  # The end of a process frees an applier's lock, too.
         if why:
             self.failures.append(why)
         self.world.on_end(self, why)

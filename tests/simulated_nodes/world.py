@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftdjango.applier import statements
 from raftdjango.applier.digests import tables_digest
 from raftdjango.applier.state_machine import StateMachine
 from raftdjango.client.local_database import connect_read_only
@@ -29,7 +30,7 @@ from raftdjango.node import group as group_module
 from raftdjango.node.raft import applier_runner, compaction, log_writer
 from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.write_lock.leader import SILENCE_S
-from tests.simulated_nodes import files, slow_entries
+from tests.simulated_nodes import files, slow_entries, stuck_entries
 from tests.simulated_nodes.clockwork import Event, Loop, Thread, Violation, sleep
 from tests.simulated_nodes.machine import COMPARE_S, Machine
 from tests.simulated_nodes.network import Network
@@ -106,6 +107,9 @@ class World:
         self.is_undisturbed = self.is_gentle
         """While this holds, no write may fail, no lock may be lost, and no holder may meet a conflict."""
         self.has_slow_entries = seed % 8 == 3 and not self.is_gentle
+        self.has_stuck_entries = seed % 7 in {0, 5} and not (
+            self.is_gentle or self.has_slow_entries
+        )
         self.promises = None
         self.is_quiet = False
         self.applied: dict[int, tuple] = {}
@@ -130,6 +134,8 @@ class World:
         }
         if self.has_slow_entries:
             watched[StateMachine, "apply"] = slow_entries.apply_slowly
+        if self.has_stuck_entries:
+            watched[statements, "execute_pinned"] = stuck_entries.execute
         if self.plan.by_threads:
             watched[log_writer, "LOG_INLINE_ENTRIES_MAX"] = 0
             watched[applier_runner, "APPLY_INLINE_ENTRIES_MAX"] = 0
@@ -164,6 +170,8 @@ class World:
             threads = [Thread(target=self._work, args=(number,)) for number in range(plan.workers)]
             if self.has_slow_entries:
                 threads.append(Thread(target=self._propose_slow_entry))
+            if self.has_stuck_entries:
+                threads.append(Thread(target=self._propose_stuck_entries))
             self._started = threads
             self._in_a_thread(self._disturb, plan.duration_s + 60)
             self._in_a_thread(self._calm_down, 2 * CALM_S)
@@ -223,6 +231,10 @@ class World:
 
     def _propose_slow_entry(self) -> None:
         slow_entries.amid_faults(self)
+        self.ended += 1
+
+    def _propose_stuck_entries(self) -> None:
+        stuck_entries.amid_faults(self)
         self.ended += 1
 
     # -- faults
@@ -348,6 +360,8 @@ class World:
         self.promises.version = max(self.promises.version, batch.schema_version)
         for each in batch.applied:
             made = each.proposal_id, each.verdict
+            if each.verdict and each.verdict.message.startswith("Nothing was written"):
+                self.coverage[f"a node rejected an entry: {each.verdict.message[19:42]}"] += 1
             if self.applied.setdefault(each.index, made) != made:
                 raise Violation(
                     f"{group.state.node_id} makes {made} of entry {each.index}, another node "

@@ -328,7 +328,7 @@ class Command(BaseCommand):
         if not json:
             self.stdout.write(format_stuck_entry(entry, lost))
         self._confirm("Reject this write on all nodes?", yes=yes)
-        reject(alias, entry["index"], lost, timeout_s=timeout)
+        reject(alias, entry, lost, timeout_s=timeout)
         if json:
             self._write_json({"rejected": entry})
         else:

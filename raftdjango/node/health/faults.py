@@ -86,7 +86,8 @@ class FaultHandler:
             return
         logger.critical(
             "Group %s: node %s has stopped applying at index %d: %s Mend the cause and restart "
-            "the raftnode; nothing is lost.",
+            "the raftnode; nothing is lost. If all nodes have stopped there: manage.py raftctl "
+            "reject.",
             state.name,
             state.machine,
             state.applied_index,

@@ -27,6 +27,8 @@ class Promise:
     """The message for the entry's verdict."""
     lost: tuple[str, ...] = ()
     """The members whose promise is not needed, because an operator has declared them lost."""
+    restarted: tuple[str, ...] = ()
+    """The members that promise although an earlier run of theirs may have applied the entry."""
 
 
 class RejectionRecord:
@@ -42,7 +44,8 @@ class RejectionRecord:
             stored = json.loads(self._path.read_bytes())
             self.rejected = {at: reason for at, reason in stored["rejected"] if at >= first_index}
             if (promise := stored["promise"]) and promise["index"] > applied_index:
-                self.promise = Promise(**promise | {"lost": tuple(promise["lost"])})
+                members = {name: tuple(promise[name]) for name in ("lost", "restarted")}
+                self.promise = Promise(**promise | members)
         except FileNotFoundError:
             pass
         except (ValueError, LookupError, TypeError) as error:

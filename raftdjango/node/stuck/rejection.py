@@ -137,7 +137,8 @@ class Rejection:
         """Act on another member's report."""
         self._reports[sender] = report, self._state.now()
         if (until_ms := report.promised_until_ms) > self._state.cluster_time_ms():
-            self._make(Promise(report.index, until_ms, report.reason, tuple(report.lost)))
+            members = tuple(report.lost), tuple(report.restarted)
+            self._make(Promise(report.index, until_ms, report.reason, *members))
         elif until_ms:
             self._append(Barrier())  # Only an entry with a later time releases the sender.
         if not report.is_answer:
@@ -149,10 +150,13 @@ class Rejection:
         self._lead()
 
     def reject(self, request: StuckEntry) -> None:
-        """Begin to reject an entry for an operator, who has named lost members by their machines."""
-        lost = tuple(each for each in self._members() if member_name(each) in request.lost)
+        """Begin to reject an entry for an operator, who names members by their machines."""
+        lost, restarted = (
+            tuple(each for each in self._members() if member_name(each) in names)
+            for names in (request.lost, request.restarted)
+        )
         until_ms = self._state.cluster_time_ms() + PROMISE_MS
-        self._make(Promise(request.index, until_ms, BY_OPERATOR, lost))
+        self._make(Promise(request.index, until_ms, BY_OPERATOR, lost, restarted))
 
     def tick(self) -> None:
         """Repeat reports, and follow the log while there is a promise."""
@@ -179,7 +183,7 @@ class Rejection:
                 "index": index,
                 "tables": tables_of(command) if current == index else [],
                 "error": str(self._error) if self._error and not self._promise else None,
-                "began_before_start": index <= self._old_index,
+                "restarted": [member_name(each) for each in reports if reports[each].has_restarted],
                 "members": {
                     member_name(member): _progress_name(reports.get(member))
                     for member in self._members()
@@ -217,7 +221,9 @@ class Rejection:
 
     def _own_report(self, index: int, *, is_answer: bool = False) -> StuckEntry:
         applier, promise = self._applier, self._promise
-        report = StuckEntry(index=index, is_answer=is_answer)
+        report = StuckEntry(
+            index=index, is_answer=is_answer, has_restarted=index <= self._old_index
+        )
         if index <= max(applier.state.applied_index, applier.gate.passed_index):
             report.progress = StuckEntry.APPLIED
         elif self._error and index == applier.state.applied_index + 1:
@@ -227,6 +233,7 @@ class Rejection:
         if promise is not None and promise.index == index and promise == self._record.promise:
             report.promised_until_ms, report.reason = promise.until_ms, promise.reason
             report.lost.extend(promise.lost)
+            report.restarted.extend(promise.restarted)
         return report
 
     def _report(self) -> None:
@@ -266,13 +273,15 @@ class Rejection:
             self._make(Promise(index, until_ms, reason[:REASON_LENGTH_MAX]))
 
     def _make(self, promise: Promise) -> None:
-        """Make or prolong a promise, unless this node has applied the entry."""
+        """Make or prolong a promise, unless this node has or may have applied the entry."""
         old, index = self._promise, promise.index
         if old is not None and (old.index != index or old.until_ms >= promise.until_ms):
             return
         if self._state.stopping or (self._decision is not None and self._decision.is_made):
             return
         if index <= self._applier.state.applied_index or index in self._record.rejected:
+            return
+        if index <= self._old_index and self._state.node_id not in promise.restarted:
             return
         if self._keep(promise):
             # Without a durable promise the node reports none, and just waits for the decision.
@@ -334,15 +343,16 @@ class Rejection:
                 return  # The disk is full, so the next tick tries again.
             self._is_decision_saved, self._stopped_at = True, state.now()
             _log_decision(state.name, promise.index, decision.reason)
-        if self._error or (self._applier.current or (0,))[0] != promise.index:
-            self._reopen()
-        elif state.now() < self._stopped_at + INTERRUPT_S:
-            self._applier.interrupt()
-        else:
+        is_at_entry = (self._applier.current or (0,))[0] == promise.index
+        if is_at_entry and not state.disk_full and state.now() > self._stopped_at + INTERRUPT_S:
             self._fail_node(
                 f"Group {state.name} cannot interrupt its work on entry {promise.index}, so the "
                 "raftnode ends. Start it again."
             )
+        elif is_at_entry and not self._error:
+            self._applier.interrupt()
+        else:
+            self._reopen()
 
 
 def _progress_name(report: StuckEntry | None) -> str:

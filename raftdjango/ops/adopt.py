@@ -64,8 +64,8 @@ def prepare_file(
     except sqlite3.Error as error:
         raise CommandRefused(
             gettext(
-                "%(path)s cannot be read: %(error)s. See what is the matter: sqlite3 %(path)s "
-                "'PRAGMA integrity_check'."
+                "%(path)s cannot be read: %(error)s. If a program is writing to it, stop that "
+                "first. If the file is damaged, name another backup."
             )
             % {"path": source, "error": error}
         ) from error
@@ -95,8 +95,8 @@ def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None
     if damage := find_damage(copy):
         raise CommandRefused(
             gettext(
-                "%(path)s is damaged: %(wrong)s. Take another backup, or save what can be read: "
-                "sqlite3 %(path)s .recover."
+                "%(path)s is damaged: %(wrong)s. Name another backup, or take a new one on a "
+                "machine whose database is intact: manage.py raftctl backup FILE."
             )
             % {"path": source, "wrong": damage}
         )
@@ -132,7 +132,8 @@ def _obstacles(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[s
     ((encoding,),) = copy.execute("PRAGMA encoding").fetchall()
     if encoding != "UTF-8":
         yield gettext(
-            "its texts are in %(encoding)s: write them anew with sqlite3 FILE .dump | sqlite3 NEW"
+            "its texts are in %(encoding)s, not in UTF-8: move its rows to a new file with "
+            "manage.py dumpdata and loaddata"
         ) % {"encoding": encoding}
     for name in reserved_names_in_use(copy):
         yield gettext("the name %(name)s begins with %(prefix)s: rename it") % {

@@ -90,7 +90,7 @@ def test_a_damaged_file(tmp_path: Path) -> None:
     content = bytearray(source.read_bytes())
     content[4096:4196] = bytes(100)
     source.write_bytes(content)
-    assert ".recover" in refusal(source)
+    assert "is damaged" in refusal(source)
 
 
 def test_what_is_in_a_log_beside_it_comes_too(tmp_path: Path) -> None:

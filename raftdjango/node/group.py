@@ -20,6 +20,7 @@ from raftcore.types import Role
 from raftdjango.applier import Gate
 from raftdjango.entries import member_name
 from raftdjango.node.bootstrap.driver import BootstrapDriver
+from raftdjango.node.healing.watch import DamageWatch
 from raftdjango.node.health.faults import FaultHandler
 from raftdjango.node.health.long_entry import LongEntry
 from raftdjango.node.health.readiness import Readiness
@@ -129,7 +130,7 @@ class Group:
             refuse_requests=self._refuse_requests,
             hand_over=lambda: self.leadership.begin_handover(),
             stop_core=lambda: self.raft_loop.stop(),
-            step_down=lambda: self._on_role(RoleChanged(Role.FOLLOWER, state.term, None)),
+            step_down=self._step_down,
             fetch_snapshot=self.fetch_snapshot,
             fail_node=self._fail_node,
         )
@@ -138,6 +139,7 @@ class Group:
             self._loop,
             on_persisted=lambda ticket: self.raft_loop.persisted(ticket),
             on_failure=self.faults.on_log_failure,
+            after_sync=lambda: opened.marks.note_log(opened.store.position),
             name=f"raft-log-{state.name}",
             now=state.now,
         )
@@ -146,7 +148,7 @@ class Group:
             self._loop,
             members=opened.read_members,
             on_applied=self._on_applied,
-            on_fault=lambda error: self.rejection.on_applier_fault(error),
+            on_fault=lambda error: self.damage.on_applier_fault(error),
             name=f"raft-apply-{state.name}",
             now=state.now,
         )
@@ -161,7 +163,7 @@ class Group:
             on_snapshot_needed=lambda effect: self._facts.on_snapshot_needed(effect),
             on_role=self._on_role,
             on_reads=lambda outcomes: self.reads.on_outcomes(outcomes),
-            on_failure=self.faults.on_core_failure,
+            on_failure=lambda error: self.damage.on_core_failure(error),
         )
         self.group_commit = self.raft_loop.group_commit
         self.compaction: LogCompactor = LogCompactor(
@@ -230,6 +232,16 @@ class Group:
         self.uploads = UploadedFiles(opened.group_dir / "given", opened.database)
         opened.applier.find_file = self.uploads.find
         self.snapshots = SnapshotSender(opened.database, opened.group_dir, opened.core)
+        self.damage: DamageWatch = DamageWatch(
+            self.state,
+            opened,
+            self.applier,
+            self.faults,
+            on_other_fault=lambda error: self.rejection.on_applier_fault(error),
+            step_down=self._step_down,
+            fetch_snapshot=self.fetch_snapshot,
+            reopen=partial(self._reopen, None),
+        )
         self.verifier = Verifier(
             self.state,
             opened,
@@ -237,6 +249,7 @@ class Group:
             leave_service=self.faults.leave_service,
             fetch_snapshot=self.fetch_snapshot,
             reopen=partial(self._reopen, None),
+            on_damage=self.damage.on_damage,
         )
 
     def _build_rejection(self) -> None:
@@ -343,6 +356,7 @@ class Group:
         await self.worker_socket.start()
         self.raft_loop.start()
         self.verifier.start()
+        self.damage.start()
         self._check_free_space()
         self._tick()
 
@@ -382,6 +396,7 @@ class Group:
         self.uploads.close()
         self.snapshots.close()
         self.verifier.stop()
+        await self.damage.stop()
         await self.compaction.stop()
         is_applied = await asyncio.to_thread(self.applier.join, JOIN_S)
         self.log.stop()
@@ -427,6 +442,7 @@ class Group:
     def _on_applied(self, batch: AppliedBatch) -> None:
         state = self.state
         state.applied_index = batch.last_index
+        self.opened.marks.note_applied(batch.last_index)
         if batch.members:
             self.bootstrap.on_members(batch.cluster_id, batch.members, batch.last_index)
             self.transport.on_members()
@@ -457,6 +473,9 @@ class Group:
         self._writes.on_leader()
         self.reads.on_leader()
         self._advance_bootstrap()
+
+    def _step_down(self) -> None:
+        self._on_role(RoleChanged(Role.FOLLOWER, self.state.term, None))
 
     def _on_formed(self, cluster_id: bytes) -> None:
         self.state.cluster_id = cluster_id
@@ -514,6 +533,7 @@ class Group:
         self._long_entry.check()
         self.uploads.sweep(self.opened.applier.state.time_ms)
         self.snapshots.sweep()
+        self.damage.tick()
         self.verifier.tick(state.cluster_time_ms())
         self._check_free_space()
 

@@ -51,6 +51,7 @@ class Compared:
             level=4,
             role=Role.LEADER,
             applier_fault="",
+            damage="",
             cluster_time_ms=lambda: self.now_ms,
             left=[],
             copied=[],
@@ -79,6 +80,7 @@ class Compared:
             leave_service=self.group.left.append,
             fetch_snapshot=lambda: self.group.copied.append(self.now_ms),
             reopen=lambda: self.group.opened.append(self.now_ms),
+            on_damage=self.group.left.append,
         )
         self.verifier.start()
         return self.verifier

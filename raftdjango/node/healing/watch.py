@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from raftdjango.node.health.faults import FaultHandler
     from raftdjango.node.raft.applier_runner import ApplierRunner
     from raftdjango.node.startup import OpenedGroup
     from raftdjango.node.state import GroupState
@@ -41,6 +42,7 @@ CHECK_AGAIN_S = 10.0
 HEADER_ONLY_BYTES = 4096
 """The size of a database without tables, as `PRAGMA journal_mode` of a worker creates it."""
 JOIN_S = 0.5
+BEING_CHECKED = "its database may be damaged, and is being checked"
 TAKES_A_COPY = "it takes a copy from another member"
 
 
@@ -52,19 +54,23 @@ class DamageWatch:
         state: GroupState,
         opened: OpenedGroup,
         applier: ApplierRunner,
+        faults: FaultHandler,
         *,
-        leave_service: Callable[[str], None],
+        on_other_fault: Callable[[BaseException], None],
+        step_down: Callable[[], None],
         fetch_snapshot: Callable[[], None],
         reopen: Callable[[], None],
     ) -> None:
-        """`leave_service(why)` makes the group refuse requests until it is reopened.
+        """`on_other_fault` gets the applier's errors that are no damage, and `faults` the core's.
 
-        `reopen` reopens it with the same database, and `fetch_snapshot` with another member's.
+        `reopen` reopens the group with the same database, and `fetch_snapshot` with another member's.
         """
         self._state = state
         self._opened = opened
         self._applier = applier
-        self._leave_service = leave_service
+        self._faults = faults
+        self._on_other_fault = on_other_fault
+        self._step_down = step_down
         self._fetch_snapshot = fetch_snapshot
         self._reopen = reopen
         self._loop = asyncio.get_running_loop()
@@ -72,13 +78,13 @@ class DamageWatch:
         self._inodes = {end: _inode(self._database, end) for end in ("", "-wal", "-shm")}
         self._is_log_damaged = self._is_checking = self._is_stopped = False
         self._check_at = 0.0
-        self._if_sound: Callable[[], None] | None = None
+        self._applier_error: BaseException | None = None
         self._rescue: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Keep the group from being ready while a report from before its start is unanswered."""
         if is_damage_reported(self._opened.group_dir):
-            self._state.damage = "its database may be damaged, and is being checked"
+            self._state.damage = BEING_CHECKED
             self._begin_check()
 
     async def stop(self) -> None:
@@ -100,28 +106,36 @@ class DamageWatch:
         ):
             self._begin_check()
 
-    def takes_applier_fault(self, error: BaseException, if_sound: Callable[[], None]) -> bool:
-        """Return whether damage may explain this error. If it then does not, call `if_sound`."""
-        if self._state.database_damage or self._notice_loss():
-            return True
-        if not may_be_damage(error):
-            return False
-        self._if_sound = if_sound
-        report_damage(self._opened.group_dir)
-        self._begin_check()
-        return True
+    def on_applier_fault(self, error: BaseException) -> None:
+        """Handle the error that has stopped the applier."""
+        state = self._state
+        if state.database_damage or self._notice_loss():
+            state.applier_fault = f"{error}"
+        elif may_be_damage(error):
+            state.applier_fault, self._applier_error = f"{error}", error
+            state.damage = f"{BEING_CHECKED} ({describe(error)})"
+            self._faults.leave_service(state.damage)
+            report_damage(self._opened.group_dir)
+            self._begin_check()
+        else:
+            self._on_other_fault(error)
 
-    def takes_core_failure(self, error: BaseException) -> bool:
-        """Return whether the core has stopped because the log is damaged. If so, begin to heal."""
-        if not isinstance(error, LogDamaged | EntriesLost):
-            return False
-        if isinstance(error, EntriesLost):
-            note_lost_entries(self._opened.group_dir)
+    def on_core_failure(self, error: BaseException) -> None:
+        """Handle the error that has stopped the Raft core."""
+        # A machine that waits to be let in gets the messages for the member that it replaces.
+        if self._opened.roster.is_left_out or not isinstance(error, LogDamaged | EntriesLost):
+            self._faults.on_core_failure(error)
+            return
         # Opening the log again reads all of it, and says what is wrong.
         self._is_log_damaged = True
         self._state.damage = "its log is damaged"
+        self._step_down()
+        if isinstance(error, EntriesLost):
+            try:
+                note_lost_entries(self._opened.group_dir)
+            except OSError:
+                self._faults.on_core_failure(error)
         self._reopen()
-        return True
 
     def on_damage(self, finding: str) -> None:
         """Leave service and heal, because a check has found this damage in the database."""
@@ -138,7 +152,7 @@ class DamageWatch:
         else:
             report_damage(self._opened.group_dir)
             self._heal()
-        self._leave_service(self._state.damage)
+        self._faults.leave_service(self._state.damage)
 
     def _heal(self) -> None:
         if not self._is_alone:
@@ -180,7 +194,7 @@ class DamageWatch:
     async def _write_anew(self, why: str) -> None:
         """Save the only node's database from the deleted files, which the applier has open."""
         self._state.damage = f"{why}; it writes the file anew from the one that it still has open"
-        self._leave_service(self._state.damage)
+        self._faults.leave_service(self._state.damage)
         self._applier.stop()
         while not await asyncio.to_thread(self._applier.join, JOIN_S):
             pass
@@ -232,9 +246,9 @@ class DamageWatch:
         now = self._state.now()
         self._check_at = now + max(CHECK_AGAIN_S, 10 * (now - began))
         self._state.damage = ""
-        if_sound, self._if_sound = self._if_sound, None
-        if if_sound is not None:
-            if_sound()
+        error, self._applier_error = self._applier_error, None
+        if error is not None:
+            self._on_other_fault(error)
 
 
 def check_file(database: Path) -> str:

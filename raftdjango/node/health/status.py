@@ -86,6 +86,8 @@ class StatusReport:
             "ready": not reason,
             "not_ready_reason": reason,
             "differs": self.verifier.differs,
+            "damage": state.damage,
+            "healed": state.healed,
             "from_copy": state.is_from_copy,
             "suspect": self.verifier.is_suspect,
             "compared_index": self.verifier.equal_at or None,

@@ -3,7 +3,8 @@
 When a node applies a `Compare` entry, a background thread computes a digest of each table as of
 that entry, and asks the other members for theirs. A node whose digests differ from the majority's
 leaves service: it accepts no writes and serves no snapshots until it has installed another member's
-snapshot. With `AUTO_RESYNC` it fetches that snapshot by itself.
+snapshot. With `AUTO_RESYNC` it fetches that snapshot by itself. Before the digests, SQLite checks
+the file for damage, which the node always heals by itself.
 
 A `Compare` entry is proposed on a schedule, at an operator's request, and when a node notices that
 another program has written to its database.
@@ -35,6 +36,7 @@ from raftdjango.node.verify.divergence_marker import (
     read_marker,
     write_marker,
 )
+from raftdjango.sql.integrity import find_damage
 from raftdjango.system_tables.schema import existing_system_tables
 from raftdjango.wire.peer_pb2 import CopyPart
 
@@ -81,6 +83,7 @@ class Verifier:
         leave_service: Callable[[str], None],
         fetch_snapshot: Callable[[], None],
         reopen: Callable[[], None],
+        on_damage: Callable[[str], None],
     ) -> None:
         """`leave_service(why)` makes the group refuse requests until it is reopened.
 
@@ -92,6 +95,7 @@ class Verifier:
         self._refuse_requests = leave_service
         self._fetch_snapshot = fetch_snapshot
         self._reopen = reopen
+        self._on_damage = on_damage
         self._opened = opened
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
@@ -144,8 +148,10 @@ class Verifier:
             return self._answer_digests(request.compared)
         if request.resync:
             return self._answer_resync()
-        why = self.differs
-        if self._marker.is_suspect:
+        why = self.differs or self._state.damage
+        if self._marker.has_lost_commits:
+            why = why or "its database has lost commits, and is being compared"
+        elif self._marker.is_suspect:
             why = why or "another program has written to its database, which is being compared"
         return CopyPart(refusal=why) if why else None
 
@@ -212,6 +218,7 @@ class Verifier:
     def _run(self, index: int, connection: sqlite3.Connection) -> None:
         try:
             with closing(connection):
+                self._check_for_damage(connection)
                 mine = digests_of(connection, self._pause)
             with self._lock:
                 self._digests[index] = mine
@@ -225,6 +232,12 @@ class Verifier:
             return
         if different is not None and not self._stop.is_set():
             self._call_on_loop(self._on_compared, index, different)
+
+    def _check_for_damage(self, connection: sqlite3.Connection) -> None:
+        """Check what the digests do not read, such as indexes and free pages."""
+        if finding := find_damage(connection):
+            self._call_on_loop(self._on_damage, finding)
+            raise OSError(f"its database is damaged ({finding})")
 
     def _pause(self) -> None:
         """Sleep briefly to leave the processor to the workers. Raise if the node is stopping."""
@@ -313,7 +326,9 @@ class Verifier:
         state, marker = self._state, self._marker
         if self._is_resyncing:
             return
-        if different:
+        if different and marker.has_lost_commits:
+            self._on_damage(f"it has lost commits, and differs in {', '.join(different)}")
+        elif different:
             differs = f"its database differs from the other nodes' in {', '.join(different)}"
             copied_at = marker.copied_at
             if self._opened.settings.auto_resync and not marker.differs:
@@ -325,7 +340,7 @@ class Verifier:
         elif index > self._foreign_write_after:
             self.equal_at = index
             logger.info("Group %s: at entry %d the database is as the others'", state.name, index)
-            self._save_marker(replace(marker, is_suspect=False, differs=""))
+            self._save_marker(DivergenceMarker(copied_at=marker.copied_at))
             if marker.differs:  # A restore has made the databases equal again.
                 self._reopen()
         else:

@@ -142,6 +142,9 @@ class Run:
         self._clients[0].call("catch_up")
         self.cluster.assert_equal()
         self.cluster.assert_quiet_logs()
+        for name in self.cluster.names:
+            log = self.cluster.log_of(name)
+            assert "reject entry" not in log, f"An entry stopped the appliers:\n{log[-3000:]}"
         copy_for_judge(self.cluster.database("n1"), folder / AFTER)
         return load(folder)
 

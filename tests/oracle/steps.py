@@ -108,6 +108,17 @@ def execute_many(p: Program) -> Any:
         return cursor.rowcount
 
 
+def strain_sqlite(p: Program) -> Any:
+    """Write by a condition that is near one of SQLite's limits."""
+    if p.n(2):
+        condition = Q(*(Q(credit=n) for n in range(p.one(40, 995, 1005))), _connector=Q.OR)
+    else:
+        condition = Q(credit=p.n(9))
+        for depth in range(p.one(8, 14, 20, 26, 32, 50)):
+            condition = ~(condition | Q(credit=-depth))
+    return Author.objects.filter(condition).update(credit=F("credit") * p.one(1, 1, 0) + p.n(3))
+
+
 CREATING: dict[str, Step] = {
     "create author": lambda p: Author.objects.create(name=p.name(), mentor_id=p.one(None, None, p.key(Author))).pk,
     "create authors": lambda p: [a.pk for a in Author.objects.bulk_create([Author(name=p.name()) for _ in range(2)])],
@@ -133,6 +144,7 @@ SINGLE: dict[str, Step] = {
     "copy events": lambda p: sql("INSERT INTO oracle_event(kind) SELECT hour %% 6 FROM oracle_booking ORDER BY id LIMIT 3"),
     "upsert tags": upsert_tags,
     "spend": lambda p: Author.objects.filter(pk=p.key(Author)).update(credit=F("credit") - p.n(6) + 2),
+    "strain sqlite": strain_sqlite,
     "spend all": lambda p: Author.objects.filter(credit__lt=p.n(9)).update(credit=F("credit") * 2 - 1),
     "rename": lambda p: Author.objects.filter(pk=p.key(Author)).update(name=p.name()),
     "set mentor": lambda p: Author.objects.filter(name=p.word()).update(mentor=p.key(Author)),

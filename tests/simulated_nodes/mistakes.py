@@ -132,6 +132,24 @@ MISTAKES = (
         "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n",
         "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n            self.receive(*held)\n",
     ),
+    Mistake(
+        "an entry is rejected without all members' promises",
+        NODE + "stuck/rejection.py",
+        "if member not in promise.lost or member == self._state.node_id",
+        "if member == self._state.node_id",
+    ),
+    Mistake(
+        "a node forgets its promise when it restarts",
+        NODE + "stuck/rejection.py",
+        "            self._keep(record.promise)\n",
+        "            record.promise = None\n",
+    ),
+    Mistake(
+        "an entry that is under way is committed despite a promise",
+        "raftdjango/applier/gate.py",
+        "            self._check(last_index)\n",
+        "",
+    ),
 )
 
 

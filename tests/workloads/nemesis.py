@@ -17,6 +17,7 @@ from pathlib import Path
 from tests.waiting import wait_until
 from tests.workloads.cluster import WorkloadCluster
 from tests.workloads.long_migration import long_migration
+from tests.workloads.stuck_entry import stuck_entry
 
 Fault = Callable[[WorkloadCluster, random.Random], str]
 
@@ -279,6 +280,7 @@ FAULTS: dict[str, Fault] = {
     "pause-clients": pause_clients,
     "change-schema": change_schema,
     "long-migration": long_migration,
+    "stuck-entry": stuck_entry,
     "replace-machine": replace_machine,
     "resync": resync,
     "restore": restore,

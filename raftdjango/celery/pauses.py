@@ -1,7 +1,8 @@
 """Keeps a periodic task that is enabled again from catching up on the time of its pause.
 
-A task's due times count from `last_run_at`, or else from `start_time` or `date_changed`. The admin's
-actions, like any `update(enabled=...)`, do not note when a pause ends. So the scheduler does.
+A task's due times count from `last_run_at`, or else from `start_time` or `date_changed`. The
+admin's actions, like any `update(enabled=...)`, do not note when a pause ends. So the scheduler
+does.
 """
 
 from __future__ import annotations
@@ -11,45 +12,52 @@ from typing import TYPE_CHECKING
 from django_celery_beat.models import PeriodicTask
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from datetime import datetime
 
 
-def note_pause(task: PeriodicTask, seen: Mapping[int, PeriodicTask], changed_at: datetime) -> None:
-    """Write to a task's row that its pause has begun or ended, if the row does not show that yet.
+class Pauses:
+    """What one scheduler has seen of the tasks since it became active."""
 
-    `seen` has the rows as this scheduler last knew them, by key. `changed_at` is the time of the
-    latest change to the schedule.
-    """
-    before = seen.get(task.pk)
-    fields: dict[str, object]
-    if not task.enabled and task.last_run_at is not None:
+    def __init__(self) -> None:
+        self._enabled: dict[int, PeriodicTask] = {}
+        self._disabled: set[int] = set()
+
+    def enabled_tasks(self, changed_at: datetime) -> list[PeriodicTask]:
+        """Return the enabled tasks, after noting in their rows which pauses have begun or ended.
+
+        `changed_at` is the time of the latest change to the schedule.
+        """
+        # Only their keys are read, since a site may keep every one-off task that it ever had.
+        paused = PeriodicTask.objects.filter(enabled=False)
+        disabled = set(paused.values_list("pk", flat=True))
         # Most ways to disable a task do this themselves. It shows the pause to any later scheduler.
-        fields = {"last_run_at": None}
-    elif task.enabled and _was_paused(task, before):
-        # The time of the change may come from a machine whose clock is behind.
-        since = max(changed_at, task.date_changed, (before and before.last_run_at) or changed_at)
-        if (task.total_run_count or task.start_time) and not task.one_off:
-            fields = {"last_run_at": since}
-        else:
-            # django-celery-beat, too, counts the runs of a one-off task anew.
-            fields = {"last_run_at": None, "date_changed": since, "total_run_count": 0}
+        if (unmarked := paused.exclude(last_run_at=None)).exists():
+            unmarked.update(last_run_at=None)
+        tasks = PeriodicTask.objects.filter(enabled=True)
+        enabled = tasks.select_related("interval", "crontab", "solar", "clocked").in_bulk()
+        # A task may have been switched between the two queries, in either direction.
+        disabled |= self._enabled.keys() - enabled.keys()
+        for key, task in enabled.items():
+            last_known = self._enabled.get(key, task).last_run_at
+            has_run = task.total_run_count > 0 or last_known is not None
+            if key in self._disabled or (has_run and task.last_run_at is None):
+                # The time of the change may come from a machine whose clock is behind.
+                _resume(task, max(changed_at, task.date_changed, last_known or changed_at))
+        self._enabled, self._disabled = enabled, disabled - enabled.keys()
+        return list(enabled.values())
+
+
+def _resume(task: PeriodicTask, since: datetime) -> None:
+    """Let a task's due times count from `since`, in its row and in `task`."""
+    fields: dict[str, object]
+    if (task.total_run_count or task.start_time) and not task.one_off:
+        fields = {"last_run_at": since}
     else:
-        return
+        # django-celery-beat, too, counts the runs of a one-off task anew.
+        fields = {"last_run_at": None, "date_changed": since, "total_run_count": 0}
     # An edit that has come meanwhile wins, and makes the scheduler look again.
-    row = PeriodicTask.objects.filter(
-        pk=task.pk,
-        enabled=task.enabled,
-        date_changed=task.date_changed,
-        last_run_at=task.last_run_at,
-    )
-    row.update(**fields)
+    PeriodicTask.objects.filter(
+        pk=task.pk, enabled=True, date_changed=task.date_changed, last_run_at=task.last_run_at
+    ).update(**fields)
     for name, value in fields.items():
         setattr(task, name, value)
-
-
-def _was_paused(task: PeriodicTask, before: PeriodicTask | None) -> bool:
-    if before is not None and not before.enabled:
-        return True
-    has_run = task.total_run_count > 0 or (before is not None and before.last_run_at is not None)
-    return has_run and task.last_run_at is None

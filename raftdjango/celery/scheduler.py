@@ -29,7 +29,7 @@ from django_celery_beat.schedulers import DatabaseScheduler
 from raftdjango.celery.due_times import DueEntry
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
-from raftdjango.celery.pauses import note_pause
+from raftdjango.celery.pauses import Pauses
 from raftdjango.celery.sender import Sender, set_transport_defaults
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import LockLost
@@ -71,7 +71,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._using = _scheduler_alias()
         self._lock: HeldLock | None = None
         self._renewed_at = 0.0
-        self._seen: dict[int, PeriodicTask] = {}
+        self._pauses = Pauses()
         self._is_ticking = self._was_interrupted = False
         super().__init__(*args, **kwargs)
         set_transport_defaults(self.app)
@@ -164,15 +164,11 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         changed_at = self.now()
         if timestamp not in (None, self._last_timestamp):
             changed_at = min(changed_at, timestamp)
-        tasks = self.Model.objects.select_related("interval", "crontab", "solar", "clocked")
-        rows = tasks.in_bulk()
         entries = {}
-        for task in rows.values():
-            note_pause(task, self._seen, changed_at)
-            if task.enabled:
-                with _others_go_on(task.name):
-                    entries[task.name] = self.Entry(task, app=self.app)
-        self._seen, self._last_timestamp = rows, timestamp
+        for task in self._pauses.enabled_tasks(changed_at):
+            with _others_go_on(task.name):
+                entries[task.name] = self.Entry(task, app=self.app)
+        self._last_timestamp = timestamp
         return entries
 
     def now(self) -> datetime:
@@ -196,7 +192,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             if not lock.is_first():
                 return False
             # Another scheduler may have been active since this one last looked.
-            self._seen, self._last_timestamp = {}, None
+            self._pauses, self._last_timestamp = Pauses(), None
             self._schedule = self.all_as_schedule()
             super().setup_schedule()
             self._lock, self._renewed_at = lock, began

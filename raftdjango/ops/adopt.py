@@ -21,6 +21,7 @@ from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
 from raftdjango.node.snapshots.uploaded import space_problem
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.file_kinds import check_kind, unpack
 from raftdjango.ops.plain_sqlite import find_damage, make_ordinary, rewrite_triggers
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
@@ -33,7 +34,8 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
 
-HEADER = b"SQLite format 3\0"
+LITESTREAM_TABLES = ("_litestream_lock", "_litestream_seq")
+"""Litestream adds these to each database that it backs up. They hold no data of the project."""
 REASONS_SHOWN_MAX = 50
 """How many obstacles a refusal lists. It only counts the rest."""
 
@@ -45,23 +47,16 @@ def prepare_file(
 
     Raise `CommandRefused`, with all obstacles at once, if the database cannot be replicated.
     """
-    _check_header(source)
-    if why := space_problem(path.parent, database_path(alias), source.stat().st_size):
-        raise CommandRefused(
-            gettext("There is not enough free space to prepare the file: %(why)s.") % {"why": why}
-        )
+    is_compressed = check_kind(source)
     remove_database(path)
     try:
-        uri = f"{source.absolute().as_uri()}?mode=ro"
-        with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as original:
-            original.execute("BEGIN")
-            copy_database(original, path, progress=progress, pause_s=0)
+        (_unpack if is_compressed else _copy)(source, path, alias, progress)
         with closing(open_database(path, for_applier=False)) as copy:
             copy.execute("PRAGMA query_only = OFF")
             copy.execute("PRAGMA journal_mode = DELETE")
             copy.execute("PRAGMA foreign_keys = OFF")
             _make_replicable(source, copy, alias)
-    except sqlite3.Error as error:
+    except (sqlite3.Error, OSError) as error:
         raise CommandRefused(
             gettext(
                 "%(path)s cannot be read: %(error)s. If a program is writing to it, stop that "
@@ -71,22 +66,27 @@ def prepare_file(
         ) from error
 
 
-def _check_header(source: Path) -> None:
-    try:
-        with source.open("rb") as file:
-            header = file.read(len(HEADER))
-    except OSError as error:
+def _copy(source: Path, path: Path, alias: str, progress: Callable[[int, int], None]) -> None:
+    _check_space(path, alias, source.stat().st_size)
+    uri = f"{source.absolute().as_uri()}?mode=ro"
+    with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as original:
+        original.execute("BEGIN")
+        copy_database(original, path, progress=progress, pause_s=0)
+
+
+def _unpack(source: Path, path: Path, alias: str, progress: Callable[[int, int], None]) -> None:
+    with path.open("wb") as file:
+        for data in unpack(source, progress):
+            # The size is known only at the end, and the node's disk must not fill up before. Of the
+            # space that the file needs, it has taken a third by now.
+            _check_space(path, alias, file.tell() * 2 // 3 + len(data))
+            file.write(data)
+
+
+def _check_space(path: Path, alias: str, size: int) -> None:
+    if why := space_problem(path.parent, database_path(alias), size):
         raise CommandRefused(
-            gettext("%(path)s cannot be read: %(error)s.")
-            % {"path": source, "error": error.strerror}
-        ) from error
-    if header != HEADER:
-        raise CommandRefused(
-            gettext(
-                "%(path)s is no SQLite database, or it is encrypted. Name a file that manage.py "
-                "raftctl backup has written, or the database file of a Django project."
-            )
-            % {"path": source}
+            gettext("There is not enough free space to prepare the file: %(why)s.") % {"why": why}
         )
 
 
@@ -101,6 +101,8 @@ def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None
             % {"path": source, "wrong": damage}
         )
     make_ordinary(copy)
+    for name in LITESTREAM_TABLES:
+        copy.execute(f"DROP TABLE IF EXISTS main.{name}")
     connection = connections[alias]
     connection.ensure_connection()
     reasons = list(_obstacles(copy, connection.connection))

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
+import lzma
+import shlex
+import shutil
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 from django.db import connections
@@ -83,6 +91,82 @@ def test_other_files(tmp_path: Path, content: bytes | None, message: str) -> Non
     if content is not None:
         source.write_bytes(content)
     assert message in refusal(source)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n", "an SQL dump"),
+        (gzip.compress(b"/* WARNING: Script requires that ... */", mtime=0), "an SQL dump"),
+        (b"--\n-- PostgreSQL database dump\n--\n", "dump of PostgreSQL"),
+        (b'[\n{\n  "model": "shop.item"', "manage.py loaddata"),
+        (b"\x28\xb5\x2f\xfd\x04", "zstd"),
+        (b"\x37\x7f\x06\x82", "write-ahead log"),
+        (b"\x1f\x8b and no more of gzip", "cannot be read"),
+    ],
+)
+def test_a_file_is_named_for_what_it_is(tmp_path: Path, content: bytes, message: str) -> None:
+    (tmp_path / "db").write_bytes(content)
+    assert message in refusal(tmp_path / "db")
+
+
+@pytest.mark.parametrize("kind", ["zip", "tar", "gztar"])
+def test_an_archive(tmp_path: Path, kind: str) -> None:
+    stock_database(tmp_path / "db")
+    archive = shutil.make_archive(str(tmp_path / "backup"), kind, tmp_path, "db")
+    assert "an archive" in refusal(Path(archive))
+
+
+def test_the_advice_for_a_dump_works(tmp_path: Path) -> None:
+    source = stock_database(tmp_path / "db", "UPDATE shop_item SET name = char(233, 13, 10);")
+    with closing(sqlite3.connect(source)) as connection:
+        (tmp_path / "dump").write_text("\n".join(connection.iterdump()))
+    _, option, code, *_ = shlex.split(refusal(tmp_path / "dump").partition("name that: ")[2])
+    with (tmp_path / "dump").open() as dump:
+        subprocess.run([sys.executable, option, code], stdin=dump, cwd=tmp_path, check=True)
+    prepare_file(tmp_path / "new.sqlite3", tmp_path / "new", "default", quiet)
+    assert rows(tmp_path / "new", "SELECT name FROM shop_item") == [("é\r\n",)] * 2
+
+
+@pytest.mark.parametrize("compression", [gzip, bz2, lzma])
+def test_a_compressed_database(tmp_path: Path, compression: ModuleType) -> None:
+    more = "INSERT INTO shop_item VALUES (3, hex(randomblob(9000)), 1); PRAGMA journal_mode = WAL;"
+    whole = stock_database(tmp_path / "db", more).read_bytes()
+    source = tmp_path / "packed"
+    source.write_bytes(compression.compress(whole))
+    prepare_file(source, tmp_path / "new", "default", quiet)
+    assert rows(tmp_path / "new", "SELECT id FROM shop_item") == [(1,), (2,), (3,)]
+    source.write_bytes(compression.compress(whole)[:-5])
+    assert "cannot be read" in refusal(source)
+    source.write_bytes(compression.compress(whole[:-4096]))
+    assert "malformed" in refusal(source)
+
+
+def test_unpacking_stops_before_the_disk_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    whole = stock_database(tmp_path / "db").read_bytes() + bytes(20 << 20)
+    (tmp_path / "packed").write_bytes(gzip.compress(whole, 1))
+    monkeypatch.setattr(
+        "raftdjango.ops.adopt.space_problem",
+        lambda folder, database, size: "full" * (size > 3 << 20),
+    )
+    assert "not enough free space" in refusal(tmp_path / "packed")
+    assert (tmp_path / "new").stat().st_size < 5 << 20
+
+
+def test_the_tables_of_litestream_are_left_out(tmp_path: Path) -> None:
+    source = stock_database(
+        tmp_path / "db",
+        """
+        CREATE TABLE _litestream_seq (id INTEGER PRIMARY KEY, seq INTEGER);
+        CREATE TABLE _litestream_lock (id INTEGER);
+        INSERT INTO _litestream_seq VALUES (1, 77);
+        """,
+    )
+    prepare_file(source, tmp_path / "new", "default", quiet)
+    query = "SELECT count(*) FROM sqlite_master WHERE name LIKE '%litestream%'"
+    assert (rows(tmp_path / "new", query), rows(source, query)) == ([(0,)], [(2,)])
 
 
 def test_a_damaged_file(tmp_path: Path) -> None:

@@ -6,16 +6,19 @@ Files are streamed in chunks, so a backup may be larger than memory.
 from __future__ import annotations
 
 import hashlib
+import os
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, TYPE_CHECKING
+from uuid import uuid4
 
 from django.conf import settings
 from django.core.files import File
-from django.core.files.storage import InvalidStorageError, storages
+from django.core.files.storage import FileSystemStorage, InvalidStorageError, storages
 from django.utils.translation import gettext
 
+from raftdjango.node.data_dir import sync_folder
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
     from django.core.files.storage import Storage
 
 CHUNK_BYTES = 1024 * 1024
+PRIVATE_MODE = 0o600
 PUBLIC_STORAGES = ("default", "staticfiles")
 """The aliases of the storages whose files a site shows to its visitors."""
 
@@ -55,12 +59,60 @@ def find_storage(alias: str) -> Storage:
             % {"alias": alias, "usable": usable}
         )
     try:
-        return storages[alias]
+        storage = storages[alias]
     except InvalidStorageError as error:
         raise CommandRefused(
             gettext("%(error)s Aliases in STORAGES for backups: %(usable)s.")
             % {"error": f"{error}".rstrip(".") + ".", "usable": usable}
         ) from error
+    # django-storages downloads a file before reading it, by default wholly into memory.
+    if getattr(storage, "max_memory_size", None) == 0:
+        storage.max_memory_size = CHUNK_BYTES  # type: ignore[attr-defined]
+    return storage
+
+
+def find_private_storage(alias: str) -> Storage:
+    """Return the storage for a new backup. Also refuse one that shares a public one's place."""
+    storage = find_storage(alias)
+    if why := _why_public(storage):
+        raise CommandRefused(
+            gettext(
+                "The storage %(alias)s %(why)s, and a backup has passwords and sessions. Give it a "
+                "private location of its own in its OPTIONS in STORAGES."
+            )
+            % {"alias": alias, "why": why}
+        )
+    options = settings.STORAGES[alias].get("OPTIONS", {})
+    if isinstance(storage, FileSystemStorage) and "file_permissions_mode" not in options:
+        storage.file_permissions_mode = PRIVATE_MODE  # By default anyone may read uploads.
+    return storage
+
+
+def _why_public(storage: Storage) -> str:
+    """Return why visitors of the site may see the files of this storage, or an empty string."""
+    public = []
+    for alias in PUBLIC_STORAGES:
+        with suppress(Exception):  # A storage that does not work shows nothing.
+            public.append(storages[alias])
+    if isinstance(storage, FileSystemStorage):
+        if not storage.base_location or storage.base_location == settings.MEDIA_ROOT:
+            return gettext("writes to MEDIA_ROOT")
+        folders = [each.base_location for each in public if isinstance(each, FileSystemStorage)]
+        for folder in filter(None, [settings.MEDIA_ROOT, settings.STATIC_ROOT, *folders]):
+            if Path(storage.location).resolve().is_relative_to(Path(folder).resolve()):
+                return gettext("writes to %(path)s, which visitors can see") % {"path": folder}
+    elif (bucket := _bucket(storage)) and bucket in map(_bucket, public):
+        return gettext("has the same bucket and location as the files that visitors can see")
+    if "public" in str(getattr(storage, "default_acl", "")).lower():
+        return gettext("makes its files public by its default_acl")
+    return ""
+
+
+def _bucket(storage: Storage) -> list[str]:
+    """Return the place of one of django-storages' storages, or an empty list for others."""
+    names = ("bucket_name", "azure_container", "endpoint_url", "account_name", "location")
+    place = [str(getattr(storage, name, None) or "").strip("/") for name in names]
+    return place if any(place[:2]) else []
 
 
 def check_name_unused(storage: Storage, name: str) -> None:
@@ -83,25 +135,68 @@ def upload(
 ) -> str:
     """Upload a file, read it back to check it, and return the name that the storage gave it.
 
-    An upload that fails the check is deleted.
+    An upload that fails, or fails the check, is deleted.
     """
-    with path.open("rb") as file:
-        written = hashlib.file_digest(file, "sha256").digest()
-    with _storage_errors_as_refusals(name), path.open("rb") as file:
-        name = storage.save(name, _FileWithProgress(file, on_sent))
+    with _storage_errors_as_refusals(name):
+        if not isinstance(storage, FileSystemStorage):
+            return _save_checked(storage, name, path, on_sent, on_checked)
+        # Under its name a file appears only when it is whole, even if this process is killed.
+        target = Path(storage.path(name))
+        part_name = f"{name}.{uuid4().hex[:8]}.part"
+        part = Path(storage.path(part_name))
+        umask = os.umask(0o077)  # Django sets a file's mode only after writing it.
+        if storage.file_permissions_mode != PRIVATE_MODE:
+            os.umask(umask)
+        try:
+            _save_checked(storage, part_name, path, on_sent, on_checked)
+            with part.open("rb") as file:
+                os.fsync(file.fileno())
+            check_name_unused(storage, name)
+            part.rename(target)
+            sync_folder(target.parent)
+        finally:
+            os.umask(umask)
+            part.unlink(missing_ok=True)
+        return name
+
+
+def _save_checked(
+    storage: Storage,
+    name: str,
+    path: Path,
+    on_sent: Callable[[int, int], None],
+    on_checked: Callable[[int, int], None],
+) -> str:
+    size = path.stat().st_size
     try:
-        with _storage_errors_as_refusals(name):
-            found = _read(storage, name, None, path.stat().st_size, on_checked)
-        if found != written:
+        with path.open("rb") as file:
+            name = storage.save(name, _FileWithProgress(file, on_sent))
+    except BaseException:
+        with suppress(Exception):
+            # Another machine may have taken the name meanwhile: delete only a part of this file.
+            left = storage.size(name)
+            if left < size and _read(storage, name, None, left, on_checked) == _digest(path, left):
+                storage.delete(name)
+        raise
+    try:
+        if _read(storage, name, None, size, on_checked) != _digest(path, size):
             raise CommandRefused(
-                gettext("%(name)s was damaged on its way, and is deleted. Run the command again.")
-                % {"name": name}
+                gettext("The backup was damaged on its way, and is deleted. Run the command again.")
             )
     except BaseException:
         with suppress(Exception):
             storage.delete(name)
         raise
     return name
+
+
+def _digest(path: Path, size: int) -> bytes:
+    """Return the SHA-256 digest of the first `size` bytes of a file."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while data := file.read(min(CHUNK_BYTES, size - file.tell())):
+            digest.update(data)
+    return digest.digest()
 
 
 @contextmanager

@@ -107,6 +107,8 @@ def test_a_backup_is_made_beside_writers_and_opens_with_stock_django(
     assert count <= found <= count + len(result["acknowledged"])
     assert new_key > key
     assert [path.name for path in tmp_path.glob("backup*")] == ["backup.sqlite3"]
+    assert "replaced" not in done.stdout
+    assert "has replaced the earlier file" in cluster.raftctl(follower, "backup", str(backup))
 
 
 def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:

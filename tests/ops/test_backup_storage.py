@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import errno
+import shutil
+import stat
+import tracemalloc
 from pathlib import Path
+from tempfile import SpooledTemporaryFile
 from typing import Any
 
 import pytest
-from django.core.files.storage import FileSystemStorage
+from django.core.files import File
+from django.core.files.storage import FileSystemStorage, Storage
 
-from raftdjango.ops.backup_storage import check_name_unused, downloaded, find_storage, upload
+from raftdjango.ops.backup_storage import (
+    check_name_unused,
+    downloaded,
+    find_private_storage,
+    find_storage,
+    upload,
+)
 from raftdjango.ops.errors import CommandRefused
 
 CONTENT = bytes(range(256)) * 10_000
@@ -76,3 +88,113 @@ def test_errors_of_a_storage(name: str) -> None:
         downloaded(find_storage("backups"), name, quiet),
     ):
         pass
+
+
+class Bucket(Storage):
+    """A remote storage that reads as those of django-storages do, by way of a spooled file."""
+
+    max_memory_size = 0
+
+    def __init__(self, bucket_name: Path, location: str = "", default_acl: str = "") -> None:
+        self.bucket_name, self.location, self.default_acl = bucket_name, location, default_acl
+
+    def _save(self, name: str, content: Any) -> str:
+        with (self.bucket_name / name).open("wb") as file:
+            shutil.copyfileobj(content, file)
+        return name
+
+    def _open(self, name: str, mode: str) -> File:
+        spool = SpooledTemporaryFile(self.max_memory_size)  # noqa: SIM115
+        with (self.bucket_name / name).open("rb") as file:
+            shutil.copyfileobj(file, spool)
+        spool.seek(0)
+        return File(spool)
+
+    def exists(self, name: str) -> bool:
+        return (self.bucket_name / name).exists()
+
+    def size(self, name: str) -> int:
+        return (self.bucket_name / name).stat().st_size
+
+    def delete(self, name: str) -> None:
+        (self.bucket_name / name).unlink()
+
+
+def add_storage(settings: Any, alias: str, **options: Any) -> None:
+    backend = Bucket if "bucket_name" in options else FileSystemStorage
+    config = {"BACKEND": f"{backend.__module__}.{backend.__name__}", "OPTIONS": options}
+    settings.STORAGES = {**settings.STORAGES, alias: config}
+
+
+@pytest.mark.parametrize("media", ["", "media"])
+def test_a_folder_that_visitors_see_gets_no_backup(settings: Any, folder: Path, media: str) -> None:
+    settings.MEDIA_ROOT, settings.STATIC_ROOT = media and folder / media, folder / "static"
+    (folder / "link").symlink_to(folder / "static")
+    for location in [None, folder / "link", *([folder / "media/backups"] if media else [])]:
+        add_storage(settings, "new", **({"location": location} if location else {}))
+        with pytest.raises(CommandRefused, match="private location"):
+            find_private_storage("new")
+        assert find_storage("new"), "earlier backups can still be restored"
+
+
+def test_a_bucket_that_visitors_see_gets_no_backup(settings: Any, folder: Path) -> None:
+    add_storage(settings, "default", bucket_name=folder)
+    for options in ({}, {"location": "backups", "default_acl": "public-read"}):
+        add_storage(settings, "new", bucket_name=folder, **options)
+        with pytest.raises(CommandRefused, match="private location"):
+            find_private_storage("new")
+    add_storage(settings, "new", bucket_name=folder, location="backups")
+    assert find_private_storage("new")
+
+
+@pytest.mark.parametrize(
+    ("options", "mode"), [({}, 0o600), ({"file_permissions_mode": 0o640}, 0o640)]
+)
+def test_who_may_read_a_backup(settings: Any, folder: Path, options: Any, mode: int) -> None:
+    add_storage(settings, "new", location=folder / "there", **options)
+    upload(find_private_storage("new"), "a", folder / "file", quiet, quiet)
+    assert stat.S_IMODE((folder / "there/a").stat().st_mode) == mode
+
+
+@pytest.mark.parametrize("kind", ["location", "bucket_name"])
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left"), KeyboardInterrupt()])
+def test_a_failed_upload_leaves_nothing(
+    settings: Any, folder: Path, kind: str, error: BaseException
+) -> None:
+    def fail_halfway(done: int, total: int) -> None:
+        if done > total / 2:
+            raise error
+
+    (folder / "there").mkdir()
+    add_storage(settings, "new", **{kind: folder / "there"})
+    with pytest.raises(CommandRefused if isinstance(error, OSError) else KeyboardInterrupt):
+        upload(find_storage("new"), "a", folder / "file", fail_halfway, quiet)
+    assert not list((folder / "there").iterdir())
+
+
+@pytest.mark.parametrize("kind", ["location", "bucket_name"])
+def test_a_failed_upload_spares_the_backup_of_another_machine(
+    settings: Any, folder: Path, kind: str
+) -> None:
+    def another_is_first(done: int, total: int) -> None:
+        (folder / "a").write_bytes(b"theirs")
+        if kind == "bucket_name":
+            raise OSError
+
+    add_storage(settings, "new", **{kind: folder})
+    with pytest.raises(CommandRefused):
+        upload(find_storage("new"), "a", folder / "file", another_is_first, quiet)
+    assert (folder / "a").read_bytes() == b"theirs"
+
+
+def test_memory_does_not_grow_with_the_file(settings: Any, folder: Path) -> None:
+    add_storage(settings, "new", bucket_name=folder)
+    (folder / "file").write_bytes(CONTENT * 10)
+    tracemalloc.start()
+    try:
+        upload(find_storage("new"), "a", folder / "file", quiet, quiet)
+        with downloaded(find_storage("new"), "a", quiet):
+            _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 3 * len(CONTENT)

@@ -29,7 +29,13 @@ from raftdjango.management.progress import ProgressLine
 from raftdjango.management.reject_text import format_stuck_entry
 from raftdjango.management.status_text import format_members, format_status
 from raftdjango.ops.backup import back_up, check_not_diverged
-from raftdjango.ops.backup_storage import check_name_unused, downloaded, find_storage, upload
+from raftdjango.ops.backup_storage import (
+    check_name_unused,
+    downloaded,
+    find_private_storage,
+    find_storage,
+    upload,
+)
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.members import change_membership
 from raftdjango.ops.recover import (
@@ -180,7 +186,8 @@ class Command(BaseCommand):
         copying = progress.step("Copying")
         database = database_path(alias)
         to_local_file = storage is None and file != STANDARD_OUTPUT
-        target = find_storage(storage) if storage is not None else None
+        replaces = to_local_file and Path(file).exists()
+        target = find_private_storage(storage) if storage is not None else None
         if target is not None:
             check_name_unused(target, file)
         elif not to_local_file and sys.stdout.isatty():
@@ -203,10 +210,11 @@ class Command(BaseCommand):
                     shutil.copyfileobj(backup, sys.stdout.buffer)
                 return
         if json:
-            self._write_json({"file": file, "index": index, "bytes": size})
+            self._write_json({"file": file, "index": index, "bytes": size, "replaced": replaces})
         else:
             self.stdout.write(
                 f"{file}: the database as of index {index:,}, {format_size(size)}, checked."
+                + (" It has replaced the earlier file of that name." if replaces else "")
             )
 
     def handle_restore(

@@ -160,7 +160,7 @@ class TestRefused(TransactionTestCase):
     def test_attach_and_vacuum(self) -> None:
         self.assert_refused("ATTACH ':memory:' AS mine", "ATTACH")
         self.assert_refused("DETACH mine")
-        self.assert_refused("VACUUM", "Run `sqlite3 .+ VACUUM` on each machine")
+        self.assert_refused("VACUUM", "Run `manage.py raftctl vacuum` on each machine")
 
     def test_pragmas_that_write(self) -> None:
         for pragma in (

@@ -24,7 +24,7 @@ def refuse_unreplicable(
     kind = statement.kind
     word = statement.sql.split(maxsplit=1)[0].upper()
     if kind is Kind.REFUSED:
-        way = f" Run `sqlite3 {django.path} VACUUM` on each machine." if word == "VACUUM" else ""
+        way = " Run `manage.py raftctl vacuum` on each machine." if word == "VACUUM" else ""
         raise NotReplicable(
             f"Not replicable: {word} would work on this machine's database file alone.{way}"
         )

@@ -49,6 +49,7 @@ from raftdjango.ops.restore import begin_restore
 from raftdjango.ops.restore_preview import TableChange, table_changes
 from raftdjango.ops.resync import resync
 from raftdjango.ops.status import Unreachable, get_status
+from raftdjango.ops.vacuum import vacuum
 from raftdjango.ops.verify import compare_members
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ INTERRUPTED_MIDWAY = (
 )
 INTERRUPTED = {
     **dict.fromkeys(("status", "members", "backup", "verify"), "Interrupted. Nothing was changed."),
+    "vacuum": "Interrupted. The database has its rows as before.",
     "recover": "Interrupted. Run the command again: it finishes what was begun.",
 }
 """The message after Ctrl-C, by verb. Other verbs print `INTERRUPTED_MIDWAY`."""
@@ -345,6 +347,18 @@ class Command(BaseCommand):
                 "with the later ones. Mend the code that wrote it, or it will come again."
             )
 
+    def handle_vacuum(self, alias: str, *, json: bool, **options: Any) -> None:
+        """Give the free pages of this machine's database file back."""
+        done = vacuum(alias)
+        if json:
+            self._write_json(done._asdict())
+            return
+        later = "" if done.has_shrunk else " The file shrinks once its readers have finished."
+        self.stdout.write(
+            f"The database had {format_size(done.before)}, and has {format_size(done.after)} now."
+            f"{later} Start the raftnode, and wait until it is ready before you stop another."
+        )
+
     def handle_recover(
         self, alias: str, *, database: str | None, json: bool, yes: bool, **options: Any
     ) -> None:
@@ -473,6 +487,13 @@ def _add_verbs(verbs: _SubParsersAction[Any], common: ArgumentParser) -> None:
         help="do without this member, which is gone for good, and remove it",
     )
     rejecting.add_argument("--yes", action="store_true", help="do not ask")
+    verbs.add_parser(
+        "vacuum",
+        parents=[common],
+        help="shrink this machine's database file after rows were deleted",
+        description="Rebuilds this machine's database file without its free pages. Stop this "
+        "machine's raftnode first.",
+    )
     recovering = verbs.add_parser(
         "recover",
         parents=[common],

@@ -61,16 +61,16 @@ _CURRENT_VALUES = {
     "temp_store": frozenset({"2", "memory"}),
     "writable_schema": _OFF,
 }
-_ON_EACH_MACHINE = "To have it, stop the machine's raftnode and run it with the sqlite3 shell there"
+_VACUUM = "To give free pages back, run manage.py raftctl vacuum on each machine"
 _IGNORED = {
-    "auto_vacuum": _ON_EACH_MACHINE,
+    "auto_vacuum": _VACUUM,
     "cache_spill": "Connections keep the pages that a transaction changes in memory",
     "encoding": "The raftnode made the file with UTF-8",
-    "incremental_vacuum": _ON_EACH_MACHINE,
+    "incremental_vacuum": _VACUUM,
     "journal_mode": "The raftnode keeps the file in WAL mode",
     "locking_mode": "The raftnode has to write to the file, too",
     "optimize": "Run ANALYZE instead, which is replicated",
-    "page_size": _ON_EACH_MACHINE,
+    "page_size": "The file keeps the size of pages with which it was made",
     "secure_delete": "Only the raftnode deletes anything from the file",
     "synchronous": "The raftnode writes the file, and syncs it when that is due",
     "temp_store": "Connections keep temporary tables in memory",

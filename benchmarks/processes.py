@@ -1,4 +1,4 @@
-"""Measure the CPU time of a process together with its descendants."""
+"""Measure the CPU time and the memory of processes."""
 
 from __future__ import annotations
 
@@ -26,3 +26,15 @@ def cpu_s(root: int) -> float:
         total += used.get(pid, 0.0)
         todo += parents.get(pid, [])
     return total
+
+
+def reset_peak_memory(pid: int) -> float:
+    """Have Linux forget the peak of a process's resident memory, and return the present MiB."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+    return peak_memory(pid)
+
+
+def peak_memory(pid: int) -> float:
+    """The peak of a process's resident memory, in MiB."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) / 1024

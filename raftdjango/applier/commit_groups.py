@@ -18,6 +18,7 @@ from raftdjango.entries import (
     WriteSet,
     decode_command,
 )
+from raftdjango.entries.packed import has_operation
 from raftdjango.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
@@ -47,8 +48,7 @@ class CommitGroup(NamedTuple):
         """Return whether an entry inserts rows that were sent in pieces before it."""
         bodies = [command.body for _, command in self.entries if command is not None]
         return any(
-            isinstance(body, WriteSet) and InsertStaged in map(type, body.operations)
-            for body in bodies
+            isinstance(body, WriteSet) and has_operation(body, InsertStaged) for body in bodies
         )
 
 
@@ -68,7 +68,7 @@ def commit_groups(entries: Sequence[LogEntry]) -> Iterator[CommitGroup]:
             raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {why}") from error
         body = command.body if command is not None else None
         if type(body) is WriteSet:
-            is_exclusive = body.foreign_keys_off or Statement in map(type, body.operations)
+            is_exclusive = body.foreign_keys_off or has_operation(body, Statement)
         else:
             is_exclusive = isinstance(body, Restore | Compare)
         if not is_exclusive:

@@ -30,6 +30,13 @@ class ForeignKeyChecks:
     def __init__(self) -> None:
         self.pending: dict[ResolvedForeignKey, dict[Row, None]] = {}
         """The values to check. They keep their order, as the verdict names the first violation."""
+        self._violations = 0
+        """How many values the last `drop_satisfied()` has kept."""
+
+    def clear(self) -> None:
+        """Forget all values."""
+        self.pending.clear()
+        self._violations = 0
 
     def note_written(self, sql: TableSql, rows: Iterable[Row]) -> None:
         """Note rows that were inserted or updated: their parents must exist."""
@@ -53,13 +60,22 @@ class ForeignKeyChecks:
     def first_violation(self, cursor: sqlite3.Cursor) -> ResolvedForeignKey | None:
         """Return the first foreign key for which a noted value has a child but no parent."""
         for foreign_key, noted in self.pending.items():
-            for values in noted:
-                if (
-                    cursor.execute(foreign_key.parent_exists_sql, values).fetchone() is None
-                    and cursor.execute(foreign_key.child_exists_sql, values).fetchone() is not None
-                ):
-                    return foreign_key
+            if any(_is_violated(cursor, foreign_key, values) for values in noted):
+                return foreign_key
         return None
+
+    def drop_satisfied(self, cursor: sqlite3.Cursor, values_max: int) -> None:
+        """If the values are many, keep only those that violate their foreign key now.
+
+        A row change that makes a value violate its key notes it again. A statement does not.
+        """
+        # Violations may last until the entry's end, and are not checked over and over.
+        if sum(map(len, self.pending.values())) >= values_max + 2 * self._violations:
+            for foreign_key, noted in self.pending.items():
+                self.pending[foreign_key] = {
+                    values: None for values in noted if _is_violated(cursor, foreign_key, values)
+                }
+            self._violations = sum(map(len, self.pending.values()))
 
     def _note(self, reference: Reference, rows: Iterable[Row]) -> None:
         foreign_key = reference.foreign_key
@@ -70,6 +86,13 @@ class ForeignKeyChecks:
             values = reference.values(row)
             if values is not None:
                 noted[values] = None
+
+
+def _is_violated(cursor: sqlite3.Cursor, foreign_key: ResolvedForeignKey, values: Row) -> bool:
+    return (
+        cursor.execute(foreign_key.parent_exists_sql, values).fetchone() is None
+        and cursor.execute(foreign_key.child_exists_sql, values).fetchone() is not None
+    )
 
 
 def _differs(reference: Reference, old: Row, new: Row) -> bool:

@@ -46,15 +46,23 @@ from raftdjango.entries import (
     Verdict,
     VerdictKind,
 )
+from raftdjango.entries.commands import REJECT_LEVEL
+from raftdjango.entries.packed import has_operation
 from raftdjango.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from raftdjango.applier.schema_cache import SchemaCache
     from raftdjango.applier.table_sql import BlindInsertSql, TableSql, TableSqlCache
     from raftdjango.entries import Row, WriteSet
 
+ROWS_AT_ONCE = 100_000
+"""From `REJECT_LEVEL` on, so many rows are inserted at once, and so many keys await their check.
+
+That bounds the applier's memory. It can change which error of several a verdict names, so another
+number needs another level.
+"""
 _CAPTURED = (Insert, InsertStaged, Update, Delete, ValidatedRead)
 _APPLIED = Verdict(VerdictKind.APPLIED)
 
@@ -108,25 +116,23 @@ class OperationExecutor:
     def execute(self, write_set: WriteSet) -> Verdict:
         """Make all changes and check the foreign keys. Return the verdict, or raise `Rejected`."""
         operations = write_set.operations
-        self._checks.pending.clear()
+        self._checks.clear()
         self._row_count, self._returned_rows = 0, []
         self.changed_tables.clear()
-        self._legacy_reads.begin(has_statements=Statement in map(type, operations))
-        position = 0
-        while position < len(operations):
-            first = operations[position]
+        has_statements = has_operation(write_set, Statement)
+        self._legacy_reads.begin(has_statements=has_statements)
+        is_large = len(operations) > ROWS_AT_ONCE and self._schema.level >= REJECT_LEVEL
+        for some in _steps(operations, ROWS_AT_ONCE if is_large else len(operations)):
+            first = some[0]
             kind = type(first)
             if _may_raise_highest_key(first):
                 self.next_keys.clear()
             try:
-                method, end = self._methods[kind], position + 1
-                if kind is Insert or kind is BlindInsert:
-                    while end < len(operations) and _have_same_sql(first, operations[end]):
-                        end += 1
-                    method(operations[position:end])
-                else:
-                    method(first)
-                position = end
+                self._methods[kind](some if kind is Insert or kind is BlindInsert else first)
+                if is_large and write_set.foreign_keys_off:
+                    self._checks.clear()
+                elif is_large and not has_statements:
+                    self._checks.drop_satisfied(self._cursor, ROWS_AT_ONCE)
             except SQL_ERRORS as error:
                 self._reset_cursor()
                 if not is_deterministic(error, self._schema.level):
@@ -134,13 +140,13 @@ class OperationExecutor:
                 raise Rejected(_verdict_for_error(first, error)) from error
         self._legacy_reads.finish()
         if self._checks.pending and not write_set.foreign_keys_off:
-            self._check_foreign_keys(operations)
+            self._check_foreign_keys(write_set)
         if self._row_count or self._returned_rows:
             rows = tuple(self._returned_rows)
             return Verdict(VerdictKind.APPLIED, row_count=self._row_count, rows=rows)
         return _APPLIED
 
-    def _check_foreign_keys(self, operations: Sequence[Operation]) -> None:
+    def _check_foreign_keys(self, write_set: WriteSet) -> None:
         try:
             violated = self._checks.first_violation(self._cursor)
         except sqlite3.Error as error:  # Reading a generated column can fail.
@@ -149,7 +155,7 @@ class OperationExecutor:
                 raise
             raise operational_error(message_of(error)) from error
         if violated:
-            captured = any(isinstance(operation, _CAPTURED) for operation in operations)
+            captured = any(has_operation(write_set, kind) for kind in _CAPTURED)
             kind = VerdictKind.CONSTRAINT_CONFLICT if captured else VerdictKind.INTEGRITY_ERROR
             raise Rejected(Verdict(kind, table=violated.child, message=FOREIGN_KEY_FAILED))
 
@@ -357,6 +363,18 @@ class OperationExecutor:
                 self._row_count = self._execute_statement(statement)
         finally:
             self._schema.refresh()
+
+
+def _steps(operations: Iterable[Operation], rows_max: int) -> Iterator[list[Operation]]:
+    """Yield each operation by itself, except that like inserts come together."""
+    some: list[Operation] = []
+    for each in operations:
+        if some and not (len(some) < rows_max and _have_same_sql(some[0], each)):
+            yield some
+            some = []
+        some.append(each)
+    if some:
+        yield some
 
 
 def _may_raise_highest_key(operation: Operation) -> bool:

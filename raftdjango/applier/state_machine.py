@@ -35,6 +35,7 @@ from raftdjango.entries import (
     VerdictKind,
     WriteSet,
 )
+from raftdjango.entries.packed import has_operation
 from raftdjango.system_tables.changes import Changes
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import (
@@ -174,7 +175,7 @@ class StateMachine:
     def _apply_write_set(self, entry: LogEntry, write_set: WriteSet) -> Verdict:
         if write_set.fence:
             migration_lock.check_fence(self._cursor, write_set.fence)
-        has_statements = Statement in map(type, write_set.operations)
+        has_statements = has_operation(write_set, Statement)
         reads = write_set.reads
         # A single statement means the same on any schema. Several do not: statements that rebuild a
         # table would drop the columns that were added since.

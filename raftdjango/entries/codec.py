@@ -7,13 +7,14 @@ part, its database would differ from those of the other nodes.
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries import operations, reads
+from raftdjango.entries import operations, packed, reads
 from raftdjango.entries.commands import (
     LEVEL,
     STAGED_BYTES_MAX,
@@ -42,10 +43,13 @@ from raftdjango.entries.commands import (
     WriteSet,
 )
 from raftdjango.entries.errors import MalformedCommand
+from raftdjango.entries.packed import PackedOperations, Part
 from raftdjango.entries.rows import pack_row, pack_rows, unpack_row, unpack_rows
 from raftdjango.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
@@ -55,7 +59,7 @@ PROPOSAL_ID_BYTES_MAX = 64
 CACHED_BYTES_MAX, CACHED_COMMANDS_MAX = 4 * 1024, 512
 """The limits that keep the cache of decoded commands within a few megabytes."""
 LARGE_BYTES = 256 * 1024
-"""The size from which a message is searched for unknown fields part by part.
+"""The size from which a message is decoded, and searched for unknown fields, part by part.
 
 A smaller one is encoded again and compared. For a large one that is slower, and no other thread can
 run meanwhile.
@@ -70,10 +74,20 @@ def encode_command(command: Command, *, level: int = 0) -> bytes:
     if not 0 < len(command.proposal_id) <= PROPOSAL_ID_BYTES_MAX:
         raise ValueError(f"A proposal id has 1 to {PROPOSAL_ID_BYTES_MAX} bytes.")
     message = pb.Command(proposal_id=command.proposal_id, expires_at_ms=command.expires_at_ms)
-    if isinstance(command.body, WriteSet):
-        _encode_write_set(command.body, message.write_set, level)
+    body = command.body
+    if not isinstance(body, WriteSet):
+        _encode_other(body, message)
+    elif type(every := body.operations) is PackedOperations:
+        rest = pb.WriteSet()
+        _encode_all_but_operations(body, rest, every.tables)
+        return packed.put_together(
+            message.SerializeToString(), rest.SerializeToString(deterministic=True), every.parts
+        )
     else:
-        _encode_other(command.body, message)
+        positions: dict[Table, int] = {}
+        rows_min = operations.ROWS_MIN if level >= WHERE_LEVEL else None
+        operations.encode_all(every, message.write_set, positions, rows_min=rows_min)
+        _encode_all_but_operations(body, message.write_set, positions)
     return message.SerializeToString(deterministic=True)
 
 
@@ -87,7 +101,8 @@ def decode_command(data: bytes) -> Command:
 
 
 def _decode(data: bytes) -> Command:
-    message = _parse(pb.Command, data, "command")
+    rest, parts = (len(data) >= LARGE_BYTES and packed.take_apart(data)) or (data, ())
+    message = _parse(pb.Command, rest, "command")
     proposal_id = message.proposal_id
     if not 0 < len(proposal_id) <= PROPOSAL_ID_BYTES_MAX:
         raise MalformedCommand(f"A proposal id has {len(proposal_id)} bytes.")
@@ -95,7 +110,8 @@ def _decode(data: bytes) -> Command:
         raise MalformedCommand("A command expires beyond the end of time.")
     kind = message.WhichOneof("body")
     if kind == "write_set":
-        return Command(proposal_id, message.expires_at_ms, _decode_write_set(message.write_set))
+        write_set = _decode_write_set(message.write_set, parts)
+        return Command(proposal_id, message.expires_at_ms, write_set)
     return Command(proposal_id, message.expires_at_ms, _decode_other(kind, message))
 
 
@@ -279,22 +295,12 @@ def _write_set_head(schema_version: int, foreign_keys_off: bool, *tables: Table)
     ).SerializeToString()
 
 
-def _encode_write_set(write_set: WriteSet, message: pb.WriteSet, level: int) -> None:
+def _encode_all_but_operations(
+    write_set: WriteSet, message: pb.WriteSet, tables: Iterable[Table]
+) -> None:
     message.SetInParent()
-    positions: dict[Table, int] = {}
-    parts, every = message.operations, write_set.operations
-    has_runs = len(every) >= operations.ROWS_MIN and level >= WHERE_LEVEL
-    for run in operations.runs(every) if has_runs else zip(every):
-        part = parts.add()
-        if len(run) > 1:
-            operations.encode_rows(run, part)
-        else:
-            operations.encode(run[0], part)
-        table = getattr(run[0], "table", None)
-        if table is not None and (position := positions.setdefault(table, len(positions))):
-            part.table = position
     message.MergeFromString(
-        _write_set_head(write_set.schema_version, write_set.foreign_keys_off, *positions)
+        _write_set_head(write_set.schema_version, write_set.foreign_keys_off, *tables)
     )
     if write_set.expected_digest or write_set.fence:
         message.expected_digest, message.fence = write_set.expected_digest, write_set.fence
@@ -316,7 +322,8 @@ def _decode_table(data: bytes) -> Table:
     return Table(name, columns, key)
 
 
-def _decode_write_set(message: pb.WriteSet) -> WriteSet:
+def _decode_write_set(message: pb.WriteSet, parts: Sequence[memoryview]) -> WriteSet:
+    """Decode a write-set whose operations are either in `message`, or were taken out as `parts`."""
     encoded = message.operations[:]
     message.ClearField("operations")
     read = None
@@ -324,20 +331,31 @@ def _decode_write_set(message: pb.WriteSet) -> WriteSet:
         read = reads.decode(message.reads)
         message.ClearField("reads")
     head, tables = _decode_write_set_head(message.SerializeToString())
-    parts: list[Operation] = []
-    for part in encoded:
-        if part.rows and part.kind != operations.INSERT_STAGED:
-            parts += operations.decode_rows(part, tables)
-        else:
-            parts.append(operations.decode(part, tables))
     return WriteSet(
         head.schema_version,
-        tuple(parts),
+        _decode_parts(parts, tables) if parts else tuple(operations.decode_all(encoded, tables)),
         head.foreign_keys_off,
         head.expected_digest,
         read,
         head.fence,
     )
+
+
+def _decode_parts(parts: Sequence[memoryview], tables: Sequence[Table]) -> Sequence[Operation]:
+    """Check all operations by decoding them, but keep the objects only if they are few."""
+    kept: list[Operation] = []
+    checked: list[Part] = []
+    for data in parts:
+        message = _parse(pb.WriteSet, bytes(data), "command")
+        decoded, length = operations.decode_all(message.operations, tables), 0
+        kinds: set[type] = set()
+        while some := list(islice(decoded, operations.ROWS_MIN)):
+            length += len(some)
+            kinds.update(map(type, some))
+            if len(kept) <= packed.OBJECTS_MAX:
+                kept += some
+        checked.append(Part(data, length, frozenset(kinds)))
+    return tuple(kept) if len(kept) <= packed.OBJECTS_MAX else PackedOperations(checked, tables)
 
 
 @lru_cache(maxsize=1024)

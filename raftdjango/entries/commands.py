@@ -7,6 +7,7 @@ order of `Table.columns`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 
 from raftdjango.entries.immutable import immutable
@@ -220,7 +221,8 @@ class WriteSet:
 
     schema_version: int
     """The log index of the last entry with a `Statement` in the transaction's snapshot."""
-    operations: tuple[Operation, ...]
+    operations: Sequence[Operation]
+    """A tuple, or `PackedOperations` if they are many."""
     foreign_keys_off: bool = False
     """Whether foreign keys were not enforced, as in Django's schema editor."""
     expected_digest: bytes = b""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from itertools import groupby
+from itertools import groupby, repeat
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +28,7 @@ from raftdjango.entries.errors import MalformedCommand
 from raftdjango.entries.rows import (
     DIGEST_BYTES,
     PARAMETERS_MAX,
+    iterate_rows,
     pack_row,
     pack_rows,
     unpack_row,
@@ -36,7 +37,7 @@ from raftdjango.entries.rows import (
 from raftdjango.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from raftdjango.sql.values import Row, Value
 
@@ -62,16 +63,43 @@ _HEAD = attrgetter(*_HEAD_FIELDS)
 NOW_LENGTH = len("2026-01-01 00:00:00.000")
 
 
-def encode(operation: Operation, message: pb.Operation) -> None:
-    """Write `operation` into `message`. The caller sets `message.table`."""
-    _ENCODERS[type(operation)](operation, message)
+def encode_all(
+    every: Sequence[Operation],
+    message: pb.WriteSet,
+    positions: dict[Table, int],
+    *,
+    rows_min: int | None,
+) -> None:
+    """Append operations to `message`, and add their tables to `positions`.
+
+    `rows_min` is the minimum length of a run, or None if the cluster's level has no runs.
+    """
+    parts = message.operations
+    for run in _runs(every, rows_min) if rows_min and len(every) >= rows_min else zip(every):
+        part = parts.add()
+        if len(run) > 1:
+            _encode_rows(run, part)
+        else:
+            _ENCODERS[type(run[0])](run[0], part)
+        table = getattr(run[0], "table", None)
+        if table is not None and (position := positions.setdefault(table, len(positions))):
+            part.table = position
 
 
-def runs(operations: Sequence[Operation]) -> Iterator[Sequence[Operation]]:
-    """Yield the operations in groups: each is a run for `encode_rows()`, or a single operation."""
+def decode_all(messages: Iterable[pb.Operation], tables: Sequence[Table]) -> Iterator[Operation]:
+    """Yield the operations in these messages, or raise `MalformedCommand` on the way."""
+    for message in messages:
+        if message.rows and message.kind != INSERT_STAGED:
+            yield from _decode_rows(message, tables)
+        else:
+            yield _decode(message, tables)
+
+
+def _runs(operations: Sequence[Operation], rows_min: int) -> Iterator[Sequence[Operation]]:
+    """Yield the operations in groups: each is a run for `_encode_rows()`, or a single operation."""
     for kind, run in groupby(operations, _run_key):
         alike = list(run)
-        if kind[0] in _RUN_KINDS and len(alike) >= ROWS_MIN:
+        if kind[0] in _RUN_KINDS and len(alike) >= rows_min:
             yield alike
         else:
             yield from ((operation,) for operation in alike)
@@ -84,7 +112,7 @@ def _run_key(operation: Operation) -> tuple[type, int, tuple[int, ...]]:
     return type(operation), id(getattr(operation, "table", None)), columns
 
 
-def encode_rows(run: Sequence[Any], message: pb.Operation) -> None:
+def _encode_rows(run: Sequence[Any], message: pb.Operation) -> None:
     """Write a run of operations into `message`. The caller sets `message.table`."""
     first = run[0]
     message.kind, message.rows = _RUN_KINDS[type(first)], len(run)
@@ -98,34 +126,42 @@ def encode_rows(run: Sequence[Any], message: pb.Operation) -> None:
         message.new = pack_rows([[value for _, value in each.changes] for each in run])
 
 
-def decode_rows(message: pb.Operation, tables: Sequence[Table]) -> list[Operation]:
-    """Return the operations that `encode_rows()` encoded, or raise `MalformedCommand`."""
+def _decode_rows(message: pb.Operation, tables: Sequence[Table]) -> Iterator[Operation]:
+    """Yield the operations that `_encode_rows()` encoded. A run may have millions."""
     if message.table >= len(tables) or message.kind not in _RUN_KINDS.values():
         raise MalformedCommand("Rows come together that cannot, or name no table.")
-    table, kind = tables[message.table], message.kind
+    table, kind, count = tables[message.table], message.kind, message.rows
     columns = _positions(message.columns, table)
-    width = len(columns) if kind == UPDATE else len(table.columns)
-    new = unpack_rows(message.new, width)
-    if set(map(len, new)) - {width}:
-        raise MalformedCommand(f"Rows of {table.name!r} have too few values.")
-    keys = _keys(message, table) if kind != INSERT else ()
-    if {message.rows} != {len(each) for each in (new, keys) if each}:
-        raise MalformedCommand(f"Rows of {table.name!r} are not as many as they say.")
     if kind == INSERT:
-        return [Insert(table, row) for row in new]
-    before = message.before
-    if len(before) != DIGEST_BYTES * len(keys):
+        yield from map(Insert, repeat(table), _rows(message.new, count, len(table.columns), table))
+        return
+    keys, before = _rows(message.key, count, len(table.key), table), message.before
+    if len(before) != DIGEST_BYTES * count:
         raise MalformedCommand(f"Rows of {table.name!r} lack a before-image's digest.")
-    digests = [before[at : at + DIGEST_BYTES] for at in range(0, len(before), DIGEST_BYTES)]
-    if kind == DELETE:
-        return [Delete(table, *each) for each in zip(keys, digests, strict=True)]
-    return [
-        Update(table, key, digest, tuple(zip(columns, row, strict=True)))
-        for key, digest, row in zip(keys, digests, new or ((),) * len(keys), strict=True)
-    ]
+    digests = (before[at : at + DIGEST_BYTES] for at in range(0, len(before), DIGEST_BYTES))
+    has_values = message.new or (kind == UPDATE and columns)
+    width = len(columns) if kind == UPDATE else len(table.columns)
+    new = _rows(message.new, count, width, table) if has_values else repeat((), count)
+    for key, digest, row in zip(keys, digests, new, strict=True):
+        if kind == DELETE:
+            yield Delete(table, key, digest)
+        else:
+            yield Update(table, key, digest, tuple(zip(columns, row, strict=True)))
 
 
-def decode(message: pb.Operation, tables: Sequence[Table]) -> Operation:
+def _rows(data: bytes, count: int, width: int, table: Table) -> Iterator[Row]:
+    """Yield exactly `count` rows of `width` values each, or raise `MalformedCommand`."""
+    for row in iterate_rows(data, width):
+        if len(row) != width:
+            raise MalformedCommand(f"Rows of {table.name!r} have too few values.")
+        if (count := count - 1) < 0:
+            break
+        yield row
+    if count:
+        raise MalformedCommand(f"Rows of {table.name!r} are not as many as they say.")
+
+
+def _decode(message: pb.Operation, tables: Sequence[Table]) -> Operation:
     """Return the operation in `message`, or raise `MalformedCommand`."""
     kind = message.kind
     if kind == STATEMENT:

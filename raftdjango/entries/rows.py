@@ -18,7 +18,7 @@ from raftdjango.entries.errors import MalformedCommand
 from raftdjango.sql.values import INTEGER_MAX, STORAGE_TYPES, storage_row
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from raftdjango.sql.values import Row, Value
 
@@ -84,6 +84,11 @@ def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
 
 def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
     """Decode the result of `pack_rows()`, or raise `MalformedCommand`."""
+    return tuple(iterate_rows(data, columns_max))
+
+
+def iterate_rows(data: bytes, columns_max: int) -> Iterator[Row]:
+    """Yield the rows that `unpack_rows()` returns, without keeping them."""
     unpacker = msgpack.Unpacker(
         use_list=False,
         max_buffer_size=max(len(data), 1),
@@ -91,7 +96,6 @@ def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
         max_map_len=0,
         max_ext_len=0,
     )
-    rows: list[Row] = []
     end = 0
     unpacker.feed(data)
     while end < len(data):
@@ -107,8 +111,7 @@ def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
         if set(map(type, some)) != {tuple}:
             raise MalformedCommand("A row is not an array.")
         _check(list(chain.from_iterable(some)), data[start:end])
-        rows += some
-    return tuple(rows)
+        yield from some
 
 
 def _too_large(row: Sequence[Any]) -> bool:

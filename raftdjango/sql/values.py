@@ -75,6 +75,9 @@ def _storage_value(value: Any) -> Value:
         return float(value)
     if isinstance(value, str):
         return str.__str__(value)
+    if isinstance(value, memoryview) and type(whole := value.obj) is bytes:
+        # Django wraps the value of a `BinaryField`, which may be too large to copy.
+        return whole if value.c_contiguous and value.nbytes == len(whole) else bytes(value)
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     if value is None:

@@ -208,7 +208,7 @@ class TestConfirmed(Replayed):
         (block,) = [each for each in found if each.operations]
         assert kinds(block) == ["Insert", "Delete", "Insert"]
         assert not connection.connection.in_transaction
-        assert connection.replication.capture.entries() == []
+        assert connection.replication.capture.length() == 0
         with pytest.raises(IntegrityError):
             create("bob")
 

@@ -218,6 +218,6 @@ class TestForeignKeysOff(TransactionTestCase):
                 raw("UPDATE backend_account SET balance = 1")
                 replication.capture.schema_changed = taken_away
                 raw("REINDEX backend_account")
-            assert replication.capture.entries() == []
+            assert replication.capture.length() == 0
         finally:
             connection.enable_constraint_checking()

@@ -160,7 +160,7 @@ class TestVerifyMode(TestCase):
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
-                "raftdjango.backends.sqlite3.transaction.operations",
+                "raftdjango.backends.sqlite3.capture.packing.operations",
                 lambda journal: list(operations(journal))[:-1],
             )
             with pytest.raises(VerificationFailed), transaction.atomic():

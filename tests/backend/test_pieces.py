@@ -90,7 +90,7 @@ def test_one_statement_of_many_short_rows_travels_in_pieces(proposed):
 def test_long_rows_make_short_pieces(monkeypatch):
     monkeypatch.setattr(large_inserts, "PIECE_BYTES", 100)
     rows = tuple(("x" * length,) for length in (200, 60, 60, 1, 1, 1, 1))
-    assert [len(piece.rows) for piece in large_inserts._cut(rows, 0)] == [1, 2, 3, 1]
+    assert [piece.length for piece in large_inserts._cut(rows, 0)] == [1, 2, 3, 1]
 
 
 def test_an_insert_that_ignores_conflicts_travels_whole(proposed):

@@ -93,11 +93,22 @@ def locked_here(waited_s: float) -> TransactionConflict:
     )
 
 
-def rolled_back(error: sqlite3.Error) -> TransactionConflict:
-    """Describe a transaction that SQLite has rolled back itself, as for ON CONFLICT ROLLBACK."""
+def broken_off(error: BaseException) -> TransactionConflict:
+    """Describe a transaction that has met an error while it packed its journal."""
     conflict = TransactionConflict(
-        f"SQLite has rolled back the whole transaction after an error in it ({error}), so nothing can follow in "
-        "it. Nothing was written."
+        f"The whole transaction was rolled back after an error in a large write ({error!r}), so "
+        "nothing can follow in it. Nothing was written."
+    )
+    conflict.__cause__ = error
+    return conflict
+
+
+def rolled_back(error: sqlite3.Error | MemoryError) -> TransactionConflict:
+    """Describe a transaction that SQLite has rolled back itself, as for ON CONFLICT ROLLBACK."""
+    reason = str(error) or "out of memory"
+    conflict = TransactionConflict(
+        f"SQLite has rolled back the whole transaction after an error in it ({reason}), so nothing "
+        "can follow in it. Nothing was written."
     )
     conflict.__cause__ = error
     return conflict

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
 from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, StatementAnswer
+from raftdjango.backends.sqlite3.parameters import frozen, frozen_sets
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind, classify
-from raftdjango.sql.values import STORAGE_TYPES, adapt_row
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -146,8 +146,7 @@ class ReplicatedCursor(SQLiteCursorWrapper):
 
     def executemany(self, query: str, param_list: Iterable[Any]) -> Self:
         """Execute a statement once for each set of parameters, as one transaction."""
-        # A replay needs the parameters again, so a generator is read into a list.
-        self.execute_statement(UserStatement(self, query, list(map(frozen, param_list)), many=True))
+        self.execute_statement(UserStatement(self, query, frozen_sets(param_list), many=True))
         return self
 
     def executescript(self, *args: Any) -> Any:
@@ -233,14 +232,3 @@ class ReplicatedCursor(SQLiteCursorWrapper):
         self.rows = None
         with self.connection.lock:
             super().close()
-
-
-def frozen(params: Any) -> Any:
-    """Copy a statement's parameters, since the project may change its objects before a replay."""
-    if isinstance(params, dict):
-        return dict(zip(params, frozen(tuple(params.values())), strict=True))
-    if isinstance(params, (list, tuple)):
-        if STORAGE_TYPES.issuperset(map(type, params)):
-            return tuple(params)
-        return adapt_row(params)
-    return params

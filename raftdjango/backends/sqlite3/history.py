@@ -7,8 +7,11 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.local_transaction import Snapshot
+from raftdjango.backends.sqlite3.parameters import VALUE_BYTES, memory_of
+from raftdjango.conf import get_settings
 from raftdjango.entries.immutable import immutable
 from raftdjango.sql.classify import Kind, classify
+from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -16,6 +19,16 @@ if TYPE_CHECKING:
 
 STEPS_MAX = 200_000
 """A history keeps at most so many statements."""
+BYTES_MAX = 256 * 1024 * 1024
+"""It takes at most about so much memory, or four times `TRANSACTION_BYTES_MAX` if that is more."""
+STEP_BYTES = 600
+"""About so much memory is needed for a step, besides its SQL and its parameters."""
+FIRST_STEPS = 16
+"""So many steps are kept as they come, which spares short transactions the bookkeeping."""
+SHARED_BYTES_MIN = 1_000
+"""Equal parameters of this size or more are kept once, as when a row is saved again and again."""
+NAMING_STEPS_MAX = 10_000
+"""Later steps keep only a hash of their result, so that a conflict cannot name the row."""
 WRAPPERS_STEPS_MAX = 16
 """Code that wraps Django's cursors may execute so many statements of its own after each one."""
 KEPT_BYTES_MAX = 1_000
@@ -45,17 +58,21 @@ class ResultDigest:
                 self.rows.append(row)
                 self._shown.append(shown)
                 continue
-            if self.rows is not None:
-                self._digest = blake2b("".join(self._shown).encode("utf-8", "surrogatepass"))
-                self.rows = None
-                self._shown.clear()
+            self.drop_rows()
             self._digest.update(shown.encode("utf-8", "surrogatepass"))
+
+    def drop_rows(self) -> None:
+        """Keep only the hash from now on."""
+        if self.rows is not None:
+            self._digest, self.rows = self._hash(), None
+            self._shown.clear()
+
+    def _hash(self) -> Any:
+        return self._digest or blake2b("".join(self._shown).encode("utf-8", "surrogatepass"))
 
     def equals(self, other: ResultDigest) -> bool:
         """Return whether both results have the same rows in the same order."""
-        if self._digest is None or other._digest is None:
-            return self._digest is other._digest and self._shown == other._shown
-        return bool(self._digest.digest() == other._digest.digest())
+        return bool(self._hash().digest() == other._hash().digest())
 
 
 class StatementAnswer:
@@ -106,7 +123,7 @@ class History:
 
     steps: list[HistoryStep] = field(default_factory=list)
     count: int = 0
-    """The number of statements. Beyond `STEPS_MAX` none is kept, and no replay is possible."""
+    """The number of statements. If they are too many to keep, no replay is possible."""
     snapshot: Snapshot = field(default_factory=Snapshot)
     """The snapshot on which all these answers hold."""
     savepoints: list[str] = field(default_factory=list)
@@ -114,6 +131,8 @@ class History:
     writes: bool = False
     """Whether the transaction has tried to write."""
     changes_schema: bool = False
+    _size: int = 0
+    _shared: dict[tuple[type, Any], Any] = field(default_factory=dict)
 
     @property
     def complete(self) -> bool:
@@ -122,11 +141,45 @@ class History:
 
     def add(self, step: HistoryStep) -> None:
         """Append a step, or only count it if the history has grown too long."""
-        if self.complete and self.count < STEPS_MAX:
+        is_kept = self.complete and self.count < STEPS_MAX
+        if is_kept and self.count >= FIRST_STEPS:
+            step = self._compact(step)
+            is_kept = self._size <= max(BYTES_MAX, 4 * get_settings().transaction_bytes_max)
+        if is_kept:
             self.steps.append(step)
         else:
             self.steps.clear()
+            self._shared.clear()
         self.count += 1
+
+    def _compact(self, step: HistoryStep) -> HistoryStep:
+        """Return a step that shares what it can with earlier ones, and count its memory."""
+        self._size += STEP_BYTES
+        if step.answer.result is not None and self.count >= NAMING_STEPS_MAX:
+            step.answer.result.drop_rows()
+        params = step.params
+        if type(params) is tuple:
+            size = size_of(params)
+            if size >= SHARED_BYTES_MIN:
+                params, size = tuple(map(self._share_if_long, params)), 0
+            self._size += size + VALUE_BYTES * len(params)
+        else:
+            self._size += sum(map(memory_of, params if type(params) is list else [params]))
+        return HistoryStep(self._share(step.sql), params, step.many, step.as_statement, step.answer)
+
+    def _share_if_long(self, value: Any) -> Any:
+        if type(value) is str or type(value) is bytes:
+            if len(value) >= SHARED_BYTES_MIN:
+                return self._share(value)
+            self._size += len(value)
+        return value
+
+    def _share(self, value: Any) -> Any:
+        key = type(value), value
+        if key not in self._shared:
+            self._shared[key] = value
+            self._size += len(value)
+        return self._shared[key]
 
     def note_savepoint(self, kind: Kind, name: str) -> bool:
         """Follow a statement about a savepoint. Return False if there is none of that name."""

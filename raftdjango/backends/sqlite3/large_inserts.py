@@ -15,12 +15,11 @@ import secrets
 from contextlib import contextmanager, suppress
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from django.db import DatabaseError
 
 from raftdjango.backends.sqlite3.blind.by_key import read_insert
-from raftdjango.backends.sqlite3.capture.journal import operations
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.entries import (
@@ -35,12 +34,14 @@ from raftdjango.entries import (
     pack_row,
 )
 from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_LEVEL
+from raftdjango.entries.packed import gather
+from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.sql.classify import Kind
 from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.cursor import UserStatement
@@ -72,7 +73,7 @@ def fits(
     journal: Journal,
 ) -> bool:
     """Return whether the transaction is large, has read nothing, and only inserts."""
-    rows = len(journal.entries)
+    rows = journal.length
     if rows < PIECES_MIN or proposer.fence:
         return False  # A migration's lock may run out between the pieces.
     inserts = [each for each in statements if each.kind not in {Kind.SAVEPOINT, Kind.RELEASE}]
@@ -87,21 +88,29 @@ def fits(
         rows, size = rows - insert.rows, size + size_of(each.params)
     return (
         not rows  # A failed INSERT is a read: it has shown that a row is in the way.
-        and is_large(len(journal.entries), size)
-        and not journal.has_raw_text
+        and is_large(journal.length, size)
+        and not (journal.has_raw_text or any(each.has_raw_text for each in journal.packed))
         and size < STAGED_BYTES_MAX
         and local.capture.foreign_keys_enabled()
         and proposer.client.level() >= STAGED_LEVEL
     )
 
 
+class Piece(NamedTuple):
+    """The rows of one `Stage`. They stay encoded until it is sent, which takes less memory."""
+
+    first: int
+    length: int
+    data: bytes
+
+
 @contextmanager
-def staged(proposer: Proposer, journal: Journal) -> Iterator[tuple[Operation, ...]]:
-    """Keep the journal's rows staged on every node, and yield the operations that insert them."""
-    inserts = [each for each in operations(journal) if isinstance(each, Insert)]
+def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequence[Operation]]:
+    """Keep the rows staged on every node, and yield the operations that insert them."""
     # TRANSACTION_BYTES_MAX limits all rows together, so this raises before a piece is sent.
-    proposer.encode(WriteSet(0, tuple(inserts)), proposal_ids.next())
-    pieces, rest = _split(inserts)
+    proposer.encode(WriteSet(0, inserts), proposal_ids.next())
+    pieces: list[Piece] = []
+    rest = gather(_split(cast("Sequence[Insert]", inserts), pieces), proposer.client.level())
     try:
         stage(proposer.client, pieces)
         yield rest
@@ -109,39 +118,41 @@ def staged(proposer: Proposer, journal: Journal) -> Iterator[tuple[Operation, ..
         unstage(proposer.client, pieces)
 
 
-def _split(inserts: Sequence[Insert]) -> tuple[list[Stage], tuple[Operation, ...]]:
-    """Return the pieces, and the operations of the write-set that names them."""
-    pieces: list[Stage] = []
-    rest: list[Operation] = []
+def _split(inserts: Sequence[Insert], pieces: list[Piece]) -> Iterator[Operation]:
+    """Fill `pieces`, and yield the operations of the write-set that names them."""
     first = secrets.randbits(62)
-    for table, group in groupby(inserts, attrgetter("table")):
-        run = list(group)
-        cut = list(_cut(tuple([each.row for each in run]), first))
+    for table, run in groupby(inserts, attrgetter("table")):
+        cut = list(_cut((each.row for each in run), first))
         if len(cut) < PIECES_MIN or len(table.columns) > STAGED_COLUMNS_MAX:
-            rest += run
+            for piece in cut:
+                yield from (Insert(table, row) for row in iterate_rows(piece.data, COLUMNS_MAX))
         else:
             pieces += cut
+            count = sum(piece.length for piece in cut)
             # One statement copies all pieces. With one each, SQLite would journal the index pages
             # each time.
-            rest.append(InsertStaged(table, first, len(run)))
-            first += len(run)
-    return pieces, tuple(rest)
+            yield InsertStaged(table, first, count)
+            first += count
 
 
-def _cut(rows: tuple[Row, ...], first: int) -> Iterator[Stage]:
-    start = size = 0
-    for end, row in enumerate(rows, 1):
-        size += len(pack_row(row))
-        if size >= PIECE_BYTES or end - start == PIECE_ROWS or end == len(rows):
-            yield Stage(first + start, rows[start:end])
-            start, size = end, 0
+def _cut(rows: Iterable[Row], first: int) -> Iterator[Piece]:
+    data, length = bytearray(), 0
+    for row in rows:
+        data += pack_row(row)
+        length += 1
+        if len(data) >= PIECE_BYTES or length == PIECE_ROWS:
+            yield Piece(first, length, bytes(data))
+            data, first, length = bytearray(), first + length, 0
+    if length:
+        yield Piece(first, length, bytes(data))
 
 
-def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:
+def stage(client: NodeClient, pieces: Sequence[Piece]) -> None:
     """Have every node store the pieces. If this raises, the transaction has written nothing."""
     for number, piece in enumerate(pieces, 1):
+        body = Stage(piece.first, unpack_rows(piece.data, STAGED_COLUMNS_MAX))
         try:
-            verdict = _propose(client, piece, get_settings().commit_timeout_s)
+            verdict = _propose(client, body, get_settings().commit_timeout_s)
         except CommitUncertain as error:
             raise ClusterUnavailable(
                 f"Nothing was written: the cluster did not confirm piece {number} of {len(pieces)} of a "
@@ -151,11 +162,11 @@ def stage(client: NodeClient, pieces: Sequence[Stage]) -> None:
             raise TransactionConflict(verdict.message)
 
 
-def unstage(client: NodeClient, pieces: Sequence[Stage]) -> None:
+def unstage(client: NodeClient, pieces: Sequence[Piece]) -> None:
     """Have the pieces deleted. Errors are ignored, so that none hides the commit's own outcome."""
     with suppress(DatabaseError):
         for at in range(0, len(pieces), UNSTAGED_AT_ONCE):
-            count = sum(len(piece.rows) for piece in pieces[at : at + UNSTAGED_AT_ONCE])
+            count = sum(piece.length for piece in pieces[at : at + UNSTAGED_AT_ONCE])
             _propose(client, Unstage(pieces[at].first, count), UNSTAGE_S)
 
 

@@ -75,7 +75,7 @@ def _without_steps(
     """Go on with a transaction whose history was too long to keep, if nothing has been written."""
     if is_newer or history.writes:
         return TransactionConflict(
-            "This transaction has too many statements for a replay: split it."
+            "This transaction has too many statements for a replay, or too large ones: split it."
         )
     for name in history.savepoints:
         local.connection.execute(f"SAVEPOINT {quote(name)}")
@@ -152,12 +152,10 @@ def _read_changed(
 
 def _has_written(local: LocalTransaction, tables: Iterable[str]) -> bool:
     """Return whether the transaction itself has changed one of these tables."""
-    written = {(op, number) for number, op, _ in local.capture.entries()}
-    if any(op == STATEMENT for op, _ in written) or (written and ANY_TABLE in tables):
+    written = local.capture.read().origins()
+    if any(op == STATEMENT for _, op in written) or (written and ANY_TABLE in tables):
         return True
-    names = {
-        fold_case(local.capture.specs[number].name) for _, number in written if number is not None
-    }
+    names = {fold_case(local.capture.specs[number].name) for number, _ in written if number}
     return not names.isdisjoint(map(fold_case, tables))
 
 

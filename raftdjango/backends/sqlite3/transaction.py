@@ -40,9 +40,11 @@ from raftdjango.backends.sqlite3 import (
     large_inserts,
     modes,
     refusals,
+    size_checks,
 )
 from raftdjango.backends.sqlite3.autocommit import BlindWriter
-from raftdjango.backends.sqlite3.capture.journal import changed_rows, operations
+from raftdjango.backends.sqlite3.capture.journal import changed_rows
+from raftdjango.backends.sqlite3.capture.packing import Packer, PackingFailed
 from raftdjango.backends.sqlite3.history import History, StatementAnswer
 from raftdjango.backends.sqlite3.keys import Keys, ReturnedKeys
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
@@ -53,7 +55,12 @@ from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.client import INTERRUPTED, LockedOut
 from raftdjango.conf import get_settings
 from raftdjango.entries import Reads, Wanted, WriteSet
-from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionConflict
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    ReplicationError,
+    TransactionConflict,
+    TransactionTooLarge,
+)
 from raftdjango.row_names import row_name
 from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind, begin_mode, savepoint_name
 from raftdjango.sql.explain import ANY_TABLE
@@ -144,6 +151,7 @@ class Transaction:
         self.proposer = proposer
         self.freshness = freshness
         self.blind = BlindWriter(local, proposer)
+        self._packer = Packer(local.capture, lambda: proposer.client)
         weak = weakref.proxy(self)  # The watchdog must not keep a finished thread's connection.
         lock.ask_to_yield = lambda hold, idle_s: weak.yield_lock(hold, idle_s=idle_s)
         self.progress = self._new_progress(Mode())
@@ -359,7 +367,7 @@ class Transaction:
             refusals.refuse_early_trigger(statement, self.proposer, may_wait=may_wait)
         try:
             self._dispatch(statement)
-        except sqlite3.Error as error:
+        except (sqlite3.Error, MemoryError) as error:
             if local.state is not LocalState.IDLE and not local.connection.in_transaction:
                 self._end_with(conflicts.rolled_back(error))
             raise
@@ -384,6 +392,8 @@ class Transaction:
 
     def _write_in_autocommit(self, statement: UserStatement) -> None:
         """Send the statement unexecuted, or else commit it as a transaction of its own."""
+        bytes_max = self.proposer.client.transaction_bytes_max
+        size_checks.refuse_huge_value(statement, self.local, bytes_max)
         if self.blind.send(statement, self._schema_version):
             return
         progress = self.progress = self._new_progress(self.django.next_mode(None))
@@ -461,11 +471,27 @@ class Transaction:
         if kind in WRITES:
             history.writes = True
             history.changes_schema |= kind is Kind.SCHEMA or statement.as_statement
-            execute_write(self.local, statement)
+            self._write(statement)
         else:
             self.local.run(statement.run)
             if kind in SAVEPOINTS:
                 self._note_savepoint(kind, savepoint_name(statement.sql))
+
+    def _write(self, statement: UserStatement) -> None:
+        """Execute a write. If that makes the transaction too large, end all of it."""
+        bytes_max = self.proposer.client.transaction_bytes_max
+        try:
+            size_checks.refuse_huge_value(statement, self.local, bytes_max)
+            size_checks.refuse_huge_select(statement, self.local, bytes_max)
+            self._packer.run(lambda: execute_write(self.local, statement))
+        except TransactionTooLarge as error:
+            self._abort(error)
+        except PackingFailed as failed:
+            cause = failed.cause
+            self._end_with(
+                cause if isinstance(cause, ReplicationError) else conflicts.broken_off(cause)
+            )
+            raise cause from None
 
     def _note_savepoint(self, kind: Kind, name: str) -> bool:
         is_known = self.progress.history.note_savepoint(kind, name)
@@ -551,7 +577,7 @@ class Transaction:
         self, journal: Journal, large_delete: ChangeWhere | None = None
     ) -> WriteSet | None:
         """Return the write-set of the journal or of a large DELETE, or None if no row changed."""
-        changes = tuple(operations(journal)) if large_delete is None else (large_delete,)
+        changes = self._packer.operations(journal) if large_delete is None else (large_delete,)
         if not changes:
             return None
         snapshot = self.progress.history.snapshot
@@ -595,7 +621,7 @@ class Transaction:
         progress = self.progress
         self.lock.end()
         progress.was_in_pieces = True
-        with large_inserts.staged(self.proposer, journal) as inserts:
+        with large_inserts.staged(self.proposer, self._packer.operations(journal)) as inserts:
             write_set = WriteSet(progress.history.snapshot.schema_version, inserts)
             while True:
                 try:

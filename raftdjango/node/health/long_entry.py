@@ -7,6 +7,7 @@ from itertools import islice, pairwise
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import Statement, WriteSet
+from raftdjango.entries.packed import PackedOperations
 from raftdjango.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 LONG_S = 3.0
+PACKED_OPERATIONS_MAX = 1_000
+"""The event loop decodes no more than so many operations of a packed entry."""
 TOKENS_MAX = 10_000
 """The event loop reads no more than so many tokens of an entry's SQL for the names of its tables."""
 _BEFORE_TABLE = frozenset({"TABLE", "INTO", "FROM", "UPDATE", "ON", "EXISTS"})
@@ -74,7 +77,11 @@ def tables_of(command: Command | None) -> list[str]:
     if command is None or not isinstance(command.body, WriteSet):
         return []
     operations = command.body.operations
-    names = {each.table.name for each in operations if not isinstance(each, Statement)}
+    names: set[str] = set()
+    if isinstance(operations, PackedOperations):  # Decoding all of them would take seconds.
+        names.update(table.name for table in operations.tables)
+        operations = list(islice(operations, PACKED_OPERATIONS_MAX))
+    names.update(each.table.name for each in operations if not isinstance(each, Statement))
     return sorted(
         names.union(_quoted_tables(each.sql for each in operations if isinstance(each, Statement)))
     )

@@ -38,6 +38,7 @@ from raftdjango.entries import (
     row_digest,
     unpack_row,
 )
+from raftdjango.entries.packed import PackedOperations
 from raftdjango.entries.row_statements import row_statement
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.raw_text import RawText
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
 
 
 def operations(journal: Journal) -> Iterator[Operation]:
-    """Yield the operations that the journal records."""
+    """Yield the operations of the journal's rows that are not packed."""
     if journal.foreign_keys_hold is False:
         raise IntegrityError("FOREIGN KEY constraint failed")
     old: Row = ()
@@ -87,10 +88,19 @@ def operations(journal: Journal) -> Iterator[Operation]:
 
 
 def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[LockedRow]:
-    """Return the rows of these tables that were updated or deleted after journal row `after`."""
+    """Return the rows of these tables that were updated or deleted after journal row `after`.
+
+    After a large statement, the result may also have rows that were changed just before it.
+    """
+    journal = capture.read(after)
+    packed = PackedOperations([each.part for each in journal.packed], journal.positions)
     return [
+        LockedRow(each.table.name, (), each.key)
+        for each in packed
+        if isinstance(each, Update | Delete) and each.table.name in tables
+    ] + [
         LockedRow(table.name, (), table.key_of(values))
-        for number, op, values in capture.entries(after)
+        for number, op, values in journal.entries
         if op in {OLD, DELETED} and (table := capture.specs[number or 0].table).name in tables
         if RawText not in map(type, table.key_of(values))
     ]

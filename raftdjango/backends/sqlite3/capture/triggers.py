@@ -31,14 +31,16 @@ from raftdjango.sql import schema
 from raftdjango.sql.pinning import Pinning
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import read_any_text
+from raftdjango.sql.values import INTEGER_MAX
 from raftdjango.sql.virtual_tables import virtual_tables
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from raftdjango.backends.sqlite3.capture.project_triggers import ProjectFunctions
-    from raftdjango.entries import Row, Value
+    from raftdjango.entries import Row, Table, Value
+    from raftdjango.entries.packed import Part
 
     JournalRow = tuple[int | None, str, Row]
     """The number of the table's spec, the kind of the row, and its values."""
@@ -59,21 +61,64 @@ REPLACING = "R"
 """The next change may have replaced rows that the journal lacks. Its conflict clause is noted."""
 _CONFLICT = "raftdjango_conflict"
 """The name of the SQL function that gives the capture triggers this conflict clause."""
+PACKED = "P"
+"""Only the first row can be of this kind. It stands for so many items of `Capture._packed`."""
+_GROWN = "raftdjango_grown"
+"""The name of the SQL function by which the capture triggers call `Capture.on_growth`."""
+LOOK_ROWS, LOOK_BYTES = 509, 8 * 1024
+"""The triggers call it after so many journal rows, and after a row with a value of this size.
+
+The number is a prime, so that changes of two or three journal rows each cannot always skip it.
+"""
+_SHORT_TYPES = re.compile("INT|REAL|FLOA|DOUB|BOOL|DATE|TIME|DECIMAL")
+"""The triggers do not measure values in columns of such types."""
+
+
+class PackedRows(NamedTuple):
+    """Consecutive journal rows that `packing.py` has replaced by their encoded operations."""
+
+    part: Part
+    last: int
+    """The number of the last row."""
+    size: int
+    """The bytes of this part and of all before it."""
+    origins: frozenset[tuple[int | None, str]]
+    """The distinct pairs of spec number and kind among the rows."""
+    has_raw_text: bool
 
 
 class Journal(NamedTuple):
     """A copy of a transaction's journal, which stays valid after the rollback."""
 
     entries: Sequence[JournalRow]
+    """The rows that follow the packed ones."""
     specs: dict[int, TableSpec]
     has_raw_text: bool = False
+    packed: Sequence[PackedRows] = ()
+    positions: Mapping[Table, int] = {}
+    """The numbers by which the packed rows refer to their tables."""
     foreign_keys_hold: bool | None = None
     """The result of the worker's own check of foreign keys, or None if the applier checks them."""
 
     @property
+    def length(self) -> int:
+        """The number of rows, including the packed ones."""
+        return len(self.entries) + (self.packed[-1].last if self.packed else 0)
+
+    @property
+    def packed_bytes(self) -> int:
+        """The size that the packed rows have in the entry."""
+        return self.packed[-1].size if self.packed else 0
+
+    def origins(self) -> set[tuple[int | None, str]]:
+        """Return the distinct pairs of spec number and kind among all rows."""
+        found = {(number, op) for number, op, _ in self.entries}
+        return found.union(*[each.origins for each in self.packed])
+
+    @property
     def needs_no_foreign_keys(self) -> bool:
         """Whether foreign keys were checked here and all their actions were captured."""
-        return bool(self.foreign_keys_hold) and all(op != STATEMENT for _, op, _ in self.entries)
+        return bool(self.foreign_keys_hold) and all(op != STATEMENT for _, op in self.origins())
 
 
 class Capture:
@@ -99,6 +144,13 @@ class Capture:
         """A replicated schema version that no spec is older than, or None if not yet known."""
         self.on_specs_forgotten: Callable[[], None] = lambda: None
         """Called when the schema may have changed, to drop what was derived from specs."""
+        self.on_growth: Callable[[], bool] = bool
+        """Called now and then while the journal grows. If it returns True, the statement fails."""
+        self.positions: dict[Table, int] = {}
+        """The numbers by which this transaction's packed rows refer to their tables."""
+        self._packed: Sequence[PackedRows] = ()
+        """After a rollback to a savepoint, the journal counts only the first of these."""
+        self._used_bytes = 0
         self._project: ProjectTriggers | None = None
         self._recently_written: dict[str, None] = {}
         self._width = WIDTH_MIN
@@ -126,6 +178,7 @@ class Capture:
         with self.guard.unlocked():
             # The driver's own method is called, so that this is not taken for a project's function.
             sqlite3.Connection.create_function(self.connection, _CONFLICT, 0, conflict)
+            sqlite3.Connection.create_function(self.connection, _GROWN, 0, self.on_growth)
             self.connection.execute(f"CREATE TEMP TABLE {PARENT} (id INTEGER PRIMARY KEY)")
             self.connection.execute(
                 f"CREATE TEMP TABLE {JOURNAL} (seq INTEGER PRIMARY KEY, spec INTEGER, op,"
@@ -133,12 +186,12 @@ class Capture:
             )
         self._has_journal = True
 
-    def _rows(self, sql: str) -> list[Any]:
+    def _rows(self, sql: str, parameters: Sequence[Value] = ()) -> list[Any]:
         """Fetch all rows with the driver's own cursor, which is the quickest."""
         with self._lock:
             cursor = sqlite3.Cursor(self.connection)
             try:
-                return cursor.execute(sql).fetchall()
+                return cursor.execute(sql, parameters).fetchall()
             finally:
                 cursor.close()  # A half-read query would pin the snapshot.
 
@@ -323,6 +376,9 @@ class Capture:
 
     def undone(self) -> None:
         """After ROLLBACK or ROLLBACK TO, find out which triggers and journal columns remain."""
+        self._used_bytes = 0
+        if not self.connection.in_transaction:
+            self._packed, self.positions = (), {}
         if not self._changed_in_transaction:
             return
         self._forget_specs()
@@ -399,24 +455,47 @@ class Capture:
         marks = ", ".join("?" for _ in values)
         sql = f"INSERT INTO temp.{JOURNAL} (spec, op, guard, {names}) VALUES (?, ?, 1, {marks})"
         self._execute(sql, (number, op, *values))
+        if self.on_growth():
+            raise sqlite3.OperationalError(_GROWN)
 
     def length(self) -> int:
-        """Return the number of journal rows. They are numbered from 1, without gaps."""
+        """Return the number of journal rows. They are numbered from 1, and packed ones count."""
         if not self._has_journal:
             return 0
         return self.connection.execute(f"SELECT max(seq) FROM temp.{JOURNAL}").fetchone()[0] or 0
 
-    def entries(self, after: int = 0) -> list[JournalRow]:
-        """Return the journal rows in order, without the first `after` rows."""
-        return list(self._read(after).entries)
+    def has_grown_by(self, size: int) -> bool:
+        """Return whether the journal has grown by `size` bytes since this last returned True."""
+        pages, free, page_size = (
+            self._rows(f"PRAGMA temp.{name}")[0][0]
+            for name in ("page_count", "freelist_count", "page_size")
+        )
+        used = (pages - free) * page_size
+        has_grown = bool(used >= self._used_bytes + size)
+        self._used_bytes = used if has_grown else min(used, self._used_bytes)
+        return has_grown
+
+    def replace_rows(self, packed: Sequence[PackedRows]) -> None:
+        """Delete the rows that are now packed. If this raises, the transaction must end."""
+        self._packed, self._used_bytes = packed, 0
+        self._execute(f"DELETE FROM temp.{JOURNAL} WHERE seq <= ?", (packed[-1].last,))
+        self._execute(
+            f"INSERT INTO temp.{JOURNAL} (seq, spec, op, guard, c0) VALUES (?, 0, ?, 1, ?)",
+            (packed[-1].last, PACKED, len(packed)),
+        )
 
     def read_journal(self) -> Journal:
-        """Return a copy of the journal, with the specs that its rows refer to."""
-        journal = self._read()
-        has_statements = any(op in {REPLACING, STATEMENT} for _, op, _ in journal.entries)
-        if not ((journal.has_raw_text or has_statements) and self.foreign_keys_enabled()):
+        """Return a copy of the journal for the commit, whose foreign keys it may have checked."""
+        journal = self.read()
+        origins = journal.origins()
+        has_statements = (
+            journal.has_raw_text
+            or any(op in {REPLACING, STATEMENT} for _, op in origins)
+            or any(each.has_raw_text for each in journal.packed)
+        )
+        if not (has_statements and self.foreign_keys_enabled()):
             return journal
-        written = {self.specs[number].name.lower() for number, _, _ in journal.entries if number}
+        written = {self.specs[number].name.lower() for number, _ in origins if number}
         return journal._replace(foreign_keys_hold=self._foreign_keys_hold(written))
 
     def _foreign_keys_hold(self, written: set[str]) -> bool | None:
@@ -431,16 +510,24 @@ class Capture:
         children = {key.child for key in keys if written & {key.child.lower(), key.parent.lower()}}
         return not any(schema.violates_foreign_keys(self.connection, name) for name in children)
 
-    def _read(self, after: int = 0) -> Journal:
+    def read(self, after: int = 0, until: int = INTEGER_MAX) -> Journal:
+        """Return a copy of the rows with these numbers. Packed ones may include earlier rows."""
         if not self._has_journal:
             return Journal([], {})
         # The journal has at least `WIDTH_MIN` columns, and fetching unused ones is slow.
         width = max([4, *(len(spec.table.columns) for spec in self.specs.values())])
         columns = ", ".join(f"c{position}" for position in range(min(width, self._width)))
-        sql = f"SELECT spec, op, {columns} FROM temp.{JOURNAL} WHERE seq > {after} ORDER BY seq"
+        where = "WHERE seq BETWEEN ? AND ? ORDER BY seq"
+        sql = f"SELECT spec, op, {columns} FROM temp.{JOURNAL} {where}"
         with self._lock:
-            rows, is_raw = read_any_text(self.connection, lambda: self._rows(sql))
-        return Journal([(row[0], row[1], row[2:]) for row in rows], dict(self.specs), is_raw)
+            rows, is_raw = read_any_text(
+                self.connection, lambda: self._rows(sql, (after + 1, until))
+            )
+        packed = self._packed[: rows.pop(0)[2]] if rows and rows[0][1] == PACKED else ()
+        if after:
+            packed = [each for each in packed if each.last > after]
+        entries = [(row[0], row[1], row[2:]) for row in rows]
+        return Journal(entries, dict(self.specs), is_raw, packed, self.positions)
 
     def clear(self) -> None:
         """Empty the journal without a rollback."""
@@ -458,6 +545,17 @@ def _triggers(number: int, spec: TableSpec) -> dict[str, tuple[str, str]]:
         source = f"SELECT {row} WHERE {where}" if where else f"VALUES ({row})"
         return f"INSERT INTO {JOURNAL} (spec, op, guard, {names}) {source};"
 
+    def look(*images: dict[int, str]) -> str:
+        long = [
+            at for at, name in enumerate(table.columns) if not _SHORT_TYPES.search(spec.types[name])
+        ]
+        conditions = [f"last_insert_rowid() % {LOOK_ROWS} = 0"] + [
+            f"length(CAST({image[at]} AS BLOB)) > {LOOK_BYTES}" for image in images for at in long
+        ]
+        # A list has no limit of depth, which a chain of ORs would pass in a wide table.
+        is_due = f"1 IN ({', '.join(conditions)})"
+        return f"SELECT RAISE(ABORT, '{_GROWN}') WHERE CASE WHEN {is_due} THEN {_GROWN}() END;"
+
     old, new = (
         {at: f"{image}.{quote(column)}" for at, column in enumerate(table.columns)}
         for image in ("OLD", "NEW")
@@ -471,9 +569,9 @@ def _triggers(number: int, spec: TableSpec) -> dict[str, tuple[str, str]]:
         before = note(UPDATE_BEGINS + REPLACING, old_key, unseen)
         before += note(MOVES_TO, new_key, f"{unseen} AND ({moves})")
     triggers = {
-        "insert": ("AFTER INSERT", clause + note(INSERTED, new)),
-        "update": ("AFTER UPDATE", clause + note(OLD, old) + note(NEW, new)),
-        "delete": ("AFTER DELETE", note(DELETED, old)),
+        "insert": ("AFTER INSERT", clause + note(INSERTED, new) + look(new)),
+        "update": ("AFTER UPDATE", clause + note(OLD, old) + note(NEW, new) + look(old, new)),
+        "delete": ("AFTER DELETE", note(DELETED, old) + look(old)),
         "begin": (
             "BEFORE UPDATE",
             before + (note(UPDATE_BEGINS, old_key) if spec.update_of else ""),

@@ -1,0 +1,280 @@
+"""Large transactions of many kinds, as scripts for the workers of tests and benchmarks.
+
+Each kind is a generator: it prepares its rows, yields, and then runs the one transaction.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import tempfile
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from django.core.management import call_command
+from django.db import connection, models, transaction
+from django.db.models import F, signals
+
+from raftdjango.transaction import transaction_mode
+
+NUMBERS = "WITH RECURSIVE n(i) AS (SELECT %s UNION ALL SELECT i + 1 FROM n WHERE i < %s)"
+FILLED_BYTES = 16 * 1024 * 1024
+
+
+class Base(models.Model):
+    class Meta:
+        abstract = True
+        app_label = "project"
+
+
+class Tiny(Base):
+    pass
+
+
+class Page(Base):
+    text = models.TextField(default="")
+    views = models.IntegerField(default=0)
+
+
+class Root(Base):
+    pass
+
+
+class Child(Base):
+    root = models.ForeignKey(Root, models.CASCADE)
+
+
+class Grandchild(Base):
+    child = models.ForeignKey(Child, models.CASCADE)
+
+
+class Unindexed(Base):
+    child = models.ForeignKey(Child, models.CASCADE, db_index=False)
+
+
+class Orphan(Base):
+    root = models.ForeignKey(Root, models.SET_NULL, null=True)
+
+
+class Leaf(Base):
+    root = models.ForeignKey(Root, models.CASCADE)
+
+
+class Branch(Base):
+    parent = models.ForeignKey("self", models.CASCADE, null=True)
+
+
+MODELS = (Tiny, Page, Root, Child, Grandchild, Unindexed, Orphan, Leaf, Branch)
+
+
+def execute(sql: str, *parameters: Any) -> int:
+    with connection.cursor() as cursor:
+        return cursor.execute(sql, parameters).rowcount
+
+
+def insert(model: type[Base], first: int, last: int, values: str = "") -> None:
+    """Insert rows with one statement. `values` is SQL for the other columns, of the key `i`."""
+    table, columns = model._meta.db_table, f"i, {values}" if values else "i"
+    execute(f"{NUMBERS} INSERT INTO {table} SELECT {columns} FROM n", first, last)
+
+
+def fill(model: type[Base], rows: int, values: str = "", row_bytes: int = 0) -> None:
+    step = min(100_000, FILLED_BYTES // (row_bytes + 1))
+    for first in range(1, rows + 1, step):
+        insert(model, first, min(first + step - 1, rows), values)
+
+
+def text_of(size: int) -> str:
+    return f"hex(zeroblob({size // 2})), 0"
+
+
+# -- cascades ------------------------------------------------------------------------------------
+
+
+def cascade(rows: int, model: type[Base] = Leaf) -> Iterator[None]:
+    fill(Root, 1)
+    fill(model, rows, "1")
+    yield
+    Root.objects.get().delete()
+
+
+def cascade_with_signal(rows: int) -> Iterator[None]:
+    def receiver(**kwargs: Any) -> None:
+        pass
+
+    signals.post_delete.connect(receiver, Leaf)
+    yield from cascade(rows)
+
+
+def cascade_of_many(rows: int) -> Iterator[None]:
+    fill(Root, rows // 2)
+    fill(Leaf, rows // 2, "i")
+    yield
+    Root.objects.all().delete()
+
+
+def deep_cascade(rows: int, model: type[Base] = Grandchild) -> Iterator[None]:
+    fill(Root, 1)
+    fill(Child, rows // 2, "1")
+    fill(model, rows // 2, "i")
+    yield
+    Root.objects.get().delete()
+
+
+def tree_cascade(rows: int) -> Iterator[None]:
+    fill(Branch, rows, "nullif((i + 8) / 10, 0)")
+    yield
+    Branch.objects.get(pk=1).delete()
+
+
+# -- many statements -----------------------------------------------------------------------------
+
+
+def saves(rows: int, size: int = 100) -> Iterator[None]:
+    yield
+    with transaction.atomic():
+        for number in range(rows):
+            Page(text=str(number).ljust(size)).save()
+
+
+def saves_of_one_row(rows: int, size: int = 100) -> Iterator[None]:
+    fill(Page, 1, text_of(size))
+    yield
+    with transaction.atomic():
+        for _ in range(rows):
+            page = Page.objects.get()
+            page.views += 1
+            page.save()
+
+
+def loaddata(rows: int, size: int = 100) -> Iterator[None]:
+    with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
+        for key in range(1, rows + 1):
+            page = {"model": "project.page", "pk": key, "fields": {"text": str(key).ljust(size)}}
+            file.write(("[" if key == 1 else ",") + json.dumps(page))
+        file.write("]")
+        file.flush()
+        yield
+        call_command("loaddata", file.name, verbosity=0)
+
+
+def bulk_create(rows: int, size: int = 100) -> Iterator[None]:
+    yield
+    with transaction.atomic():
+        for first in range(0, rows, 1000):
+            Page.objects.bulk_create(Page(text=str(first + n).ljust(size)) for n in range(1000))
+
+
+def bulk_update(rows: int, size: int = 100) -> Iterator[None]:
+    fill(Page, rows, text_of(0))
+    yield
+    with transaction.atomic():
+        for first in range(1, rows, 100):
+            pages = [Page(pk=key, text=str(key).ljust(size)) for key in range(first, first + 100)]
+            Page.objects.bulk_update(pages, ["text"])
+
+
+# -- one statement -------------------------------------------------------------------------------
+
+
+def executemany(rows: int, size: int = 100) -> Iterator[None]:
+    yield
+    with transaction.atomic(), connection.cursor() as cursor:
+        texts = ((str(number).ljust(size),) for number in range(rows))
+        cursor.executemany("INSERT INTO project_page (text, views) VALUES (%s, 0)", texts)
+
+
+def insert_select(rows: int, size: int = 100) -> Iterator[None]:
+    yield
+    insert(Page, 1, rows, text_of(size))
+
+
+def tiny_rows(rows: int) -> Iterator[None]:
+    yield
+    insert(Tiny, 1, rows)
+
+
+def tiny_children(rows: int) -> Iterator[None]:
+    fill(Root, rows)
+    yield
+    insert(Leaf, 1, rows, "i")
+
+
+def delete_parents(rows: int) -> Iterator[None]:
+    fill(Root, rows)
+    yield
+    execute("DELETE FROM project_root")
+
+
+def update_texts(rows: int, size: int = 100) -> Iterator[None]:
+    fill(Page, rows, text_of(0))
+    yield
+    with transaction.atomic():
+        Page.objects.update(text="x" * size)
+
+
+def update_counters(rows: int, size: int = 100) -> Iterator[None]:
+    fill(Page, rows, text_of(size), size)
+    yield
+    with transaction.atomic():
+        Page.objects.update(views=F("views") + 1)
+
+
+def one_value(size: int) -> Iterator[None]:
+    yield
+    with transaction.atomic():
+        Page.objects.create(text="x" * size)
+
+
+KINDS: dict[str, Callable[..., Iterator[None]]] = {
+    "set_null": partial(cascade, model=Orphan),
+    "unindexed_cascade": partial(deep_cascade, model=Unindexed),
+    **{
+        kind.__name__: kind
+        for kind in (
+            *(cascade, cascade_with_signal, cascade_of_many, deep_cascade, tree_cascade),
+            *(saves, saves_of_one_row, loaddata, bulk_create, bulk_update, executemany),
+            *(insert_select, tiny_rows, tiny_children, delete_parents),
+            *(update_texts, update_counters, one_value),
+        )
+    },
+}
+_prepared: list[Iterator[None]] = []
+
+
+# -- the scripts ---------------------------------------------------------------------------------
+
+
+def prepare(kind: str, *arguments: int) -> None:
+    """Make the tables anew, with the rows that a kind of transaction begins with."""
+    existing = connection.introspection.table_names()
+    with connection.schema_editor() as editor:
+        for model in MODELS:
+            if model._meta.db_table in existing:
+                editor.delete_model(model)
+            editor.create_model(model)
+    _prepared[:] = [KINDS[kind](*arguments)]
+    next(_prepared[0])
+    connection.close()
+
+
+def run() -> None:
+    """Run the prepared transaction, for as long as it takes."""
+    if hasattr(connection, "replication"):
+        with transaction_mode("IMMEDIATE", timeout=float("inf")):
+            next(_prepared.pop(), None)
+    else:
+        next(_prepared.pop(), None)
+
+
+def cap_memory(more_bytes: int) -> None:
+    """Have the system refuse this process more than so much further memory."""
+    status = Path("/proc/self/status").read_text()
+    used = 1024 * int(status.partition("VmData:")[2].split()[0])
+    resource.setrlimit(resource.RLIMIT_DATA, (used + more_bytes, resource.RLIM_INFINITY))
+
+
+def count_rows() -> int:
+    return sum(model.objects.count() for model in MODELS)

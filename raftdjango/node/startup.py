@@ -179,6 +179,7 @@ def _open_with_log(
             members=members,
             marks=_take_over_marks(database, group_dir, applier.state.applied_index),
         )
+        opened.marks.note_log(store.position)
         on_error.pop_all()
         return opened
 

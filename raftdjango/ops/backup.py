@@ -12,12 +12,15 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 
 from raftdjango.applier import copy_database, open_database, remove_database
+from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import local_state
+from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.node.data_dir import sync_folder
 from raftdjango.node.health.free_space import shortage
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.plain_sqlite import find_damage, make_ordinary
+from raftdjango.ops.plain_sqlite import make_ordinary
 from raftdjango.ops.status import Unreachable, get_status
+from raftdjango.sql.integrity import describe, find_damage, may_be_damage
 from raftdjango.system_tables.schema import read_state
 
 if TYPE_CHECKING:
@@ -64,12 +67,14 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
                     % {"path": database}
                 )
             copy_database(source, part, progress=progress)
-        _finish_copy(part)
+        _finish_copy(part, database)
         with suppress(FileNotFoundError):
             shutil.copymode(target, part)
         part.replace(target)
         sync_folder(target.parent)
-    except (sqlite3.Error, OSError) as error:
+    except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
+        if may_be_damage(error):
+            raise _refuse_damaged(database, describe(error)) from error
         raise CommandRefused(
             gettext("The backup could not be written: %(error)s. %(path)s is as it was.")
             % {"error": error, "path": target}
@@ -80,9 +85,10 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
 
 
 def check_not_diverged(alias: str, *, timeout_s: float) -> None:
-    """Refuse a backup if the raftnode knows that its database differs from the other members'."""
+    """Refuse a backup if the raftnode knows that its database is damaged or differs."""
     with suppress(Unreachable):  # A backup needs no running raftnode.
-        if why := get_status(alias, timeout_s=timeout_s).get("differs"):
+        status = get_status(alias, timeout_s=timeout_s)
+        if why := status.get("differs") or status.get("damage"):
             raise CommandRefused(
                 gettext(
                     "Make the backup on another machine, since this one's database may be wrong: "
@@ -122,7 +128,7 @@ def _check_target(target: Path) -> None:
         )
 
 
-def _finish_copy(path: Path) -> None:
+def _finish_copy(path: Path, database: Path) -> None:
     """Turn the copy into an ordinary database, check it for damage, and sync it to disk."""
     # The applier's WAL mode is switched off, so that the backup is one file without a `-wal` beside
     # it.
@@ -130,18 +136,26 @@ def _finish_copy(path: Path) -> None:
         copy.execute("PRAGMA query_only = OFF")
         copy.execute("PRAGMA journal_mode = DELETE")
         copy.execute("PRAGMA foreign_keys = OFF")
-        make_ordinary(copy)
         if damage := find_damage(copy):
-            raise CommandRefused(
-                gettext(
-                    "This machine's database is damaged: %(wrong)s. Make the backup on another "
-                    "machine, and run here: manage.py raftctl resync. Then this machine copies "
-                    "another member's database."
-                )
-                % {"wrong": damage}
-            )
+            raise _refuse_damaged(database, damage)
+        make_ordinary(copy)
     descriptor = os.open(path, os.O_RDWR)
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _refuse_damaged(database: Path, damage: str) -> CommandRefused:
+    """Have the raftnode check the database, and return the error for the operator."""
+    for alias in replicated_aliases():
+        if database_path(alias) == database:
+            report_damage(get_settings().group_dir(group_of(alias)))
+    return CommandRefused(
+        gettext(
+            "This machine's database is damaged: %(wrong)s. Its raftnode has been told, and takes "
+            "another member's copy if there is one. Make the backup on another machine, or when "
+            "this one is ready again: manage.py raftctl status."
+        )
+        % {"wrong": damage}
+    )

@@ -100,7 +100,7 @@ def test_an_earlier_backup_stays_until_the_new_one_is_whole(
     copy = stock_database(tmp_path / "copy.sqlite3")
     before = copy.read_bytes()
     monkeypatch.setattr(backup, "find_damage", lambda connection: "page 3 is never used")
-    with pytest.raises(CommandRefused, match=r"damaged: page 3.*raftctl resync"):
+    with pytest.raises(CommandRefused, match=r"damaged: page 3.*raftnode has been told"):
         back_up(database, copy, quiet)
     assert copy.read_bytes() == before
     assert sorted(path.name for path in tmp_path.glob("copy*")) == ["copy.sqlite3"]

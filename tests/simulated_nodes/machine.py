@@ -9,6 +9,7 @@ from pathlib import Path
 
 from raftdjango.conf import Settings
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.healing import marks
 from raftdjango.node.process import RaftNode
 from raftdjango.wire.peer_pb2 import Join
 from tests.simulated_nodes.clockwork import PowerOff, Process, the_loop
@@ -99,6 +100,8 @@ class Machine:
 
     def state(self) -> str:
         """For people."""
+        if self.is_up and self.node is not None and GROUP in self.node.standbys:
+            return self.node.standbys[GROUP].repair.reason
         if not self.serves:
             return f"up: {self.is_up}"
         status = self.status()
@@ -155,6 +158,8 @@ class Machine:
         self._end()
         self.disk.lose(self.rng)
         self._lose_frames()
+        if self.power_cuts % 2:  # The marks are never synced.
+            (self.settings.group_dir(GROUP) / marks.FILE).unlink(missing_ok=True)
 
     def _end(self) -> None:
         self.process.alive = False

@@ -67,6 +67,12 @@ MISTAKES = (
         "            pass",
     ),
     Mistake(
+        "a log that has lost its end passes for a torn write",
+        NODE + "healing/marks.py",
+        "    if position < (noted",
+        "    if False and (noted",
+    ),
+    Mistake(
         "a fresh read asks no leader",
         NODE + "raft/reads.py",
         "            self._ask(PendingRead(deadline, refreshed))",

@@ -20,7 +20,7 @@ from raftcore.storage.wal import WriteAheadLog
 from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
 from raftdjango.node import group, process, startup
-from raftdjango.node.healing import marks
+from raftdjango.node.healing import marks, standby
 from raftdjango.node.snapshots import receive
 from raftdjango.node.transport import copy_client, transport
 from tests.node.network import NoHttpServer
@@ -123,6 +123,7 @@ def installed(rng: random.Random):
     put(proposal_ids, "_pid", -1)
     put(proposal_ids, "_counter", 0)
     put(group, "WorkerSocket", SimulatedWorkerSocket)
+    put(standby, "WorkerSocket", SimulatedWorkerSocket)
     put(process, "HttpServer", lambda node: NoHttpServer())
     put(client_socket, "Stream", SimulatedStream)
     put(transport, "PeerLink", SimulatedLink)

@@ -6,6 +6,7 @@ import sqlite3
 from contextlib import closing, suppress
 
 from raftdjango.client import LockedOut, proposal_ids
+from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import (
@@ -21,6 +22,7 @@ from raftdjango.entries import (
 )
 from raftdjango.entries.commands import STAGED_LEVEL
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.sql.integrity import may_be_damage
 from tests.node.nodes import lease_keys
 from tests.simulated_nodes.clockwork import Violation, sleep
 from tests.simulated_nodes.transactions import COUNTERS, NOTES, PATIENCE_S, Transaction
@@ -76,6 +78,11 @@ class Worker:
         except sqlite3.OperationalError:
             # Its machine has a new disk, and no database yet.
             self._world.coverage["a worker found no database"] += 1
+        except sqlite3.DatabaseError as error:
+            if not (self._world.is_damaged and may_be_damage(error)):
+                raise
+            self._world.coverage["a worker met damage"] += 1
+            report_damage(self._machine.settings.group_dir("default"))
 
     def write_blindly(self) -> None:
         """Insert a row, unless the write is sent back."""

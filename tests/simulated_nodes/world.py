@@ -30,7 +30,7 @@ from raftdjango.node import group as group_module
 from raftdjango.node.raft import applier_runner, compaction, log_writer
 from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.write_lock.leader import SILENCE_S
-from tests.simulated_nodes import files, slow_entries, stuck_entries
+from tests.simulated_nodes import damage, files, slow_entries, stuck_entries
 from tests.simulated_nodes.clockwork import Event, Loop, Thread, Violation, sleep
 from tests.simulated_nodes.machine import COMPARE_S, Machine
 from tests.simulated_nodes.network import Network
@@ -110,6 +110,9 @@ class World:
         self.has_stuck_entries = seed % 7 in {0, 5} and not (
             self.is_gentle or self.has_slow_entries
         )
+        self.has_damage = seed % 3 == 1 and not self.is_gentle
+        self.is_damaged = False
+        """Whether a machine has yet to heal."""
         self.promises = None
         self.is_quiet = False
         self.applied: dict[int, tuple] = {}
@@ -172,6 +175,8 @@ class World:
                 threads.append(Thread(target=self._propose_slow_entry))
             if self.has_stuck_entries:
                 threads.append(Thread(target=self._propose_stuck_entries))
+            if self.has_damage:
+                threads.append(Thread(target=self._damage_files))
             self._started = threads
             self._in_a_thread(self._disturb, plan.duration_s + 60)
             self._in_a_thread(self._calm_down, 2 * CALM_S)
@@ -237,6 +242,10 @@ class World:
         stuck_entries.amid_faults(self)
         self.ended += 1
 
+    def _damage_files(self) -> None:
+        damage.amid_faults(self)
+        self.ended += 1
+
     # -- faults
 
     def _disturb(self) -> None:
@@ -284,14 +293,14 @@ class World:
 
     def _lose_the_disk(self, machine: Machine) -> None:
         """Its raftnode joins anew, under the same name."""
-        if len(self.machines) > 2 and self._are_settled():
+        if len(self.machines) > 2 and self.are_settled():
             self.coverage["a machine lost its disk"] += 1
             machine.kill()
             machine.wipe()
             self._later(machine.start)
 
     def _add_a_machine(self, away: Machine) -> None:
-        if len(self.machines) < NODES_MAX and self._are_settled():
+        if len(self.machines) < NODES_MAX and self.are_settled():
             self.coverage["a machine joined"] += 1
             if len(self.machines) > 2 and not self.is_gentle and self.rng.random() < 0.5:
                 self.coverage["a member was away at a join"] += 1
@@ -306,7 +315,7 @@ class World:
     def _remove_a_machine(self, machine: Machine) -> None:
         # Of two that differ, only an operator can tell which is right.
         fewest = 3 if self.coverage[files.BY_HAND] else 1
-        if len(self.machines) <= fewest or not self._are_settled():
+        if len(self.machines) <= fewest or not self.are_settled():
             return
         member = next(
             row["member"] for row in machine.status()["members"] if row["id"] == machine.name
@@ -318,9 +327,9 @@ class World:
             self.coverage["a machine was removed"] += 1
         worker.client.close()
 
-    def _are_settled(self) -> bool:
+    def are_settled(self) -> bool:
         """Whether every machine is a member like any other: another change can be made."""
-        if not self._is_level() or self.leaving:
+        if not self._is_level() or self.leaving or self.is_damaged:
             return False
         status = self.machines[0].status()
         names = sorted(row["id"] for row in status["members"])
@@ -433,6 +442,8 @@ class World:
         promises, digests = self.promises, {}
         for machine in self.machines:
             with closing(connect_read_only(machine.database)) as connection:
+                if (found := connection.execute("PRAGMA integrity_check").fetchone()) != ("ok",):
+                    raise Violation(f"the database of {machine.name} is damaged: {found}")
                 names = [
                     name
                     for (name,) in connection.execute(

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tests.waiting import wait_until
 from tests.workloads.cluster import WorkloadCluster
+from tests.workloads.damage import damage_log, damage_page, delete_database
 from tests.workloads.long_migration import long_migration
 from tests.workloads.stuck_entry import stuck_entry
 
@@ -282,6 +283,9 @@ FAULTS: dict[str, Fault] = {
     "long-migration": long_migration,
     "stuck-entry": stuck_entry,
     "replace-machine": replace_machine,
+    "damage-log": damage_log,
+    "damage-page": damage_page,
+    "delete-database": delete_database,
     "resync": resync,
     "restore": restore,
     "recover": recover,

@@ -18,6 +18,7 @@ FAULTS = (
     "isolate-follower",
     "no-majority",
     "replace-machine",
+    "damage-log",
 )
 
 

@@ -9,6 +9,7 @@ from raftdjango.api import views
 urlpatterns = [
     path("raft/v1/health/live", views.LiveView.as_view(), name="live"),
     path("raft/v1/health/ready", views.ReadyView.as_view(), name="ready"),
+    path("raft/v1/health/reads", views.ReadsView.as_view(), name="reads"),
     path("raft/v1/metrics", views.MetricsView.as_view(), name="metrics"),
     path("raft/v1/<str:group>/messages", views.MessagesView.as_view(), name="messages"),
     path("raft/v1/<str:group>/messages/<str:lane>", views.StreamView.as_view(), name="stream"),

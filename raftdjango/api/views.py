@@ -298,12 +298,21 @@ class LiveView(HealthView):
 class ReadyView(HealthView):
     """`GET health/ready`: whether this node is in service."""
 
+    condition = "ready"
+    """The key of the status that must be true for every group."""
+
     def get(self, request: Request) -> Response:
         """Respond with 200 and perhaps a warning, or with 503 and the reason."""
         groups = self.status_by_group()
         for name, status in groups.items():
-            if not status.get("ready"):
+            if not status.get(self.condition):
                 detail = f"Group {name!r}: {status.get('not_ready_reason') or 'not ready'}"
                 return Response(error_body("not_ready", detail, status.get("leader")), status=503)
         warnings = [status["disk_low"] for status in groups.values() if status.get("disk_low")]
         return Response({"status": "ok", **({"warning": warnings[0]} if warnings else {})})
+
+
+class ReadsView(ReadyView):
+    """`GET health/reads`: whether this machine may serve pages that only read."""
+
+    condition = "may_serve_reads"

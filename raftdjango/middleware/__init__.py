@@ -1,7 +1,14 @@
 """Middleware for sites that run on several machines, and its decorators for views."""
 
 from raftdjango.middleware.decorators import never_retry, retry_on_conflict
+from raftdjango.middleware.errors import ClusterErrorMiddleware
 from raftdjango.middleware.read_your_writes import ReadYourWritesMiddleware
 from raftdjango.middleware.retry import RetryMiddleware
 
-__all__ = ["ReadYourWritesMiddleware", "RetryMiddleware", "never_retry", "retry_on_conflict"]
+__all__ = [
+    "ClusterErrorMiddleware",
+    "ReadYourWritesMiddleware",
+    "RetryMiddleware",
+    "never_retry",
+    "retry_on_conflict",
+]

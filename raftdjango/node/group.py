@@ -69,6 +69,8 @@ POLL_S = 0.5
 """How often a closed group checks for free space, or whether it should stop waiting."""
 COMPACTION_LEVEL = 2
 """Below this level, members may be unable to receive snapshots, so no log is compacted."""
+OUTAGE_ELECTIONS = 4
+"""Writes wait for a leader for at least so many election timeouts."""
 READY_TICKS = 4
 """The ticks of `SWEEP_S` between two checks of readiness and of the bootstrap's progress."""
 HOUSEKEEPING_TICKS = 20
@@ -101,7 +103,12 @@ class Group:
             term=opened.store.hard_state.current_term,
             applied_index=opened.state.applied_index,
             level=opened.state.level,
+            outage_s=max(
+                opened.settings.commit_timeout_s / 2,
+                OUTAGE_ELECTIONS * opened.settings.election_timeout_ms / 1000,
+            ),
         )
+        self.state.leaderless_since = self.state.now()
         self._loop = asyncio.get_running_loop()
         self._fail_node = fail_node
         self._reopen = reopen
@@ -288,6 +295,7 @@ class Group:
             reads=self.reads,
             verifier=self.verifier,
             held_up=self._held_up,
+            is_left_behind=lambda: self.rejection.applied_elsewhere > self.state.applied_index,
             on_caught_up=self.locks.on_applied,
             peer_faults=lambda: self.transport.faults(),
         )
@@ -461,6 +469,7 @@ class Group:
             return
         state.role, state.term, state.leader = change.role, change.term, change.leader
         state.role_since_ms = monotonic_ms()
+        state.leaderless_since = None if change.leader else state.leaderless_since or state.now()
         logger.log(
             # A machine that waits to be let in hears from a leader now and then, which is no news.
             logging.DEBUG if self.roster.is_left_out else logging.INFO,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -39,6 +40,10 @@ class GroupState:
     role: Role = Role.FOLLOWER
     role_since_ms: int = 0
     leader: str | None = None
+    leaderless_since: float | None = None
+    """The monotonic time since which no leader is known, or None while one is."""
+    outage_s: float = math.inf
+    """How long without a leader counts as an outage, which no election would explain."""
     has_caught_up: bool = False
     """Whether the database shows all that was committed when this node first heard of a leader."""
     stopping: bool = False
@@ -73,6 +78,12 @@ class GroupState:
     def role_age_ms(self) -> int:
         """The time since role, term or leader last changed."""
         return monotonic_ms() - self.role_since_ms
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether the cluster has been without a leader for so long that writes need not wait."""
+        since = self.leaderless_since
+        return since is not None and bool(self.cluster_id) and self.now() - since >= self.outage_s
 
     def now(self) -> float:
         """Return the monotonic time in seconds, in which all deadlines are given."""

@@ -13,10 +13,11 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
-from django.test import Client, TestCase, TransactionTestCase
+from django.test import AsyncClient, Client, TestCase, TransactionTestCase
 from django.urls import path
 
 from raftdjango import exceptions
@@ -117,25 +118,60 @@ def write(request: HttpRequest) -> HttpResponse:
     return HttpResponse("written")
 
 
-urlpatterns = [path("write/", write)]
+def write_twice(request: HttpRequest) -> HttpResponse:
+    Tag.objects.create(slug="first")
+    with inject(unavailable):
+        return write(request)
 
 
-@pytest.mark.django_db(transaction=True)
-def test_the_middleware_of_the_docs(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def write_later(request: HttpRequest) -> HttpResponse:
+    await Tag.objects.acreate(slug="written")
+    return HttpResponse("written")
+
+
+urlpatterns = [path("write/", write), path("twice/", write_twice), path("later/", write_later)]
+
+
+@pytest.fixture
+def site(settings: Any, transactional_db: None) -> Any:
+    settings.ROOT_URLCONF = __name__
+    settings.MIDDLEWARE = ["raftdjango.middleware.ClusterErrorMiddleware"]
+    return settings
+
+
+def test_only_a_request_that_saved_nothing_is_asked_to_come_again(site: Any) -> None:
+    with inject(unavailable), inject(uncertain, applied=True):
+        responses = [Client().get("/write/", headers={"Accept": "application/json"}) for _ in "12"]
+    responses.append(Client().get("/twice/", headers={"Accept": "application/json"}))
+    assert [(r.status_code, r.json()["code"], r.headers.get("Retry-After")) for r in responses] == [
+        (503, "unavailable", "5"),
+        (504, "uncertain", None),
+        (503, "partly_saved", None),
+    ]
+
+
+def test_the_projects_template_answers_also_under_asgi(site: Any) -> None:
+    loader = "django.template.loaders.locmem.Loader", {"503.html": "<p>{{ detail }}"}
+    backend = "django.template.backends.django.DjangoTemplates"
+    site.TEMPLATES = [{"BACKEND": backend, "OPTIONS": {"loaders": [loader]}}]
+    with inject(unavailable):
+        response = async_to_sync(AsyncClient().get)("/later/")
+    assert response.status_code == 503
+    assert response.content.startswith(b"<p>Nothing was saved.")
+
+
+def test_the_middleware_of_the_docs(site: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (Path(__file__).parents[2] / "docs/ref/exceptions.md").read_text()
     (code,) = re.findall(r"```python\n(# myproject/middleware\.py\n.*?)```", page, re.DOTALL)
-    asked: list[tuple[str, str, Any]] = []
+    asked: list[tuple[str, str]] = []
     tasks: Any = ModuleType("myproject.tasks")
     tasks.find_out = SimpleNamespace(delay=lambda *args: asked.append(args))
     middleware = ModuleType("myproject.middleware")
     for module in (ModuleType("myproject"), tasks, middleware):
         monkeypatch.setitem(sys.modules, module.__name__, module)
     exec(code, vars(middleware))
-    settings.ROOT_URLCONF = __name__
-    settings.MIDDLEWARE = [*settings.MIDDLEWARE, "myproject.middleware.ClusterMiddleware"]
-    with inject(unavailable), inject(uncertain, applied=True):
-        assert Client().get("/write/").headers["Retry-After"] == "2"
-        response = Client().get("/write/")
-    assert (response.status_code, "Retry-After" in response.headers) == (504, False)
-    ((token, where, user),) = asked
-    assert (where, user, resolve(token)) == ("/write/", None, True)
+    site.MIDDLEWARE = ["myproject.middleware.FindOutMiddleware"]
+    with inject(uncertain, applied=True):
+        assert Client().get("/write/").status_code == 504
+    ((token, where),) = asked
+    assert (where, resolve(token)) == ("/write/", True)

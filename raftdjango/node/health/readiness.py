@@ -43,10 +43,14 @@ class Readiness:
         reads: IndexReads,
         verifier: Verifier,
         held_up: Callable[[], str],
+        is_left_behind: Callable[[], bool],
         on_caught_up: Callable[[], None],
         peer_faults: Callable[[], dict[str, str]],
     ) -> None:
-        """`held_up` names the process that keeps the applier waiting, or returns ""."""
+        """`held_up` names the process that keeps the applier waiting, or returns "".
+
+        `is_left_behind` says whether another member has applied the entry on which this node is stuck.
+        """
         self._state = state
         self._roster = roster
         self._leader_facts = leader_facts
@@ -54,6 +58,7 @@ class Readiness:
         self._reads = reads
         self._verifier = verifier
         self._held_up = held_up
+        self._is_left_behind = is_left_behind
         self._on_caught_up = on_caught_up
         self.peer_faults = peer_faults
         """Returns why calls fail, by the name of each peer that is not merely down."""
@@ -104,6 +109,20 @@ class Readiness:
         if not state.cluster_id:
             return "the cluster has not formed yet"
         return self._lag(status)
+
+    def may_serve_reads(self) -> bool:
+        """Return whether the database is sound, and this node knows of no member that is far ahead.
+
+        Unlike readiness, this survives faults that all nodes may share, such as a lost majority.
+        """
+        state, roster = self._state, self._roster
+        if state.stopping or state.damage or self._verifier.differs:
+            return False
+        if roster.evicted or roster.is_left_out or not state.cluster_id:
+            return False
+        if state.applier_fault or state.disk_full:
+            return not self._is_left_behind()
+        return state.leader is None or not self.not_ready_reason()
 
     def _no_leader(self) -> str:
         if faults := self.peer_faults():

@@ -85,6 +85,8 @@ class StatusReport:
             "disk_low": state.disk_low or state.disk_full,
             "ready": not reason,
             "not_ready_reason": reason,
+            "may_serve_reads": self.readiness.may_serve_reads(),
+            "read_only": state.is_read_only,
             "differs": self.verifier.differs,
             "damage": state.damage,
             "healed": state.healed,

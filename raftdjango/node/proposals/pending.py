@@ -141,6 +141,9 @@ class Proposals:
     def __len__(self) -> int:
         return len(self._waiting)
 
+    def __contains__(self, proposal_id: bytes) -> bool:
+        return proposal_id in self._waiting
+
     @property
     def waiting_bytes(self) -> int:
         """The total size of the pending commands."""

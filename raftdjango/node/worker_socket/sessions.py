@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from raftdjango.write_lock.node import Locks
 
 PROTOCOL_VERSION = 1
+NO_MAJORITY = (
+    "no leader has been known for some time, so most likely no majority of the nodes can be reached"
+)
 WAIT_S_MAX = 3600.0
 """The longest timeout that a worker can ask for."""
 
@@ -146,6 +149,10 @@ class WorkerSession:
                     self._connection.close()
                 raise
 
+        if self._state.is_read_only and taken.request.propose.proposal_id not in self._proposals:
+            refusal = NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {NO_MAJORITY}.")
+            self._refuse(taken.request.sequence, self._proposals.closed or refusal)
+            return
         has_write_lock = taken.request.propose.proposal_id == self._locks.keeper.holder
         self._group_commit.add(submit, len(taken.command), at_once=has_write_lock)
 
@@ -214,6 +221,11 @@ class WorkerSession:
             self._send(answer)
 
         by_entry = taken.request.refresh.by_entry
+        # `CommitUncertain.resolve()` asks by an entry, and means to wait for the end of an outage.
+        if self._state.is_read_only and not by_entry:
+            refusal = NodeRefusal(Reason.UNAVAILABLE, f"No fresh read is possible: {NO_MAJORITY}.")
+            refreshed(self._proposals.closed or refusal)
+            return
         self._reads.refresh(deadline=deadline, refreshed=refreshed, by_entry=by_entry)
 
     def _lease_keys(self, taken: ParsedRequest, deadline: float) -> None:
@@ -250,6 +262,9 @@ class WorkerSession:
 
         if self._proposals.closed is not None:
             self._refuse(sequence, self._proposals.closed)
+            return
+        if self._state.is_read_only:
+            answered(worker_pb2.LockState(why=NO_MAJORITY))
             return
         self._locking.add(take.proposal_id)
         self._locks.take(take, deadline=deadline, answered=answered)

@@ -41,7 +41,9 @@ def test_one_machine_at_a_time_beside_earlier_releases(
         await_https(cluster, *cluster.names[:number])
         worker.call("create_item", name)
         cluster.assert_equal()
-    wait_until(lambda: not any(cluster.status(n)["peer_faults"] for n in cluster.names), "calm")
+    wait_until(
+        lambda: not any(cluster.await_status(n)["peer_faults"] for n in cluster.names), "no faults"
+    )
     cluster.assert_quiet_logs()
 
 
@@ -54,8 +56,8 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     cluster.kill()
     change_to_tls(cluster, *cluster.names)
 
-    def await_said(name: str, text: str) -> None:
-        wait_until(lambda: text in str(cluster.status(name).get("peer_faults")), text)
+    def await_said(name: str, peer: str, text: str) -> None:
+        wait_until(lambda: text in cluster.await_status(name)["peer_faults"].get(peer, ""), text)
 
     # A certificate is missing, and the others have no CA_FILE.
     (folder / "n3.crt").rename(folder / "elsewhere")
@@ -64,7 +66,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     cluster.start()
     assert cluster.nodes["n3"].wait() == 1
     assert "n3.crt, cannot be read: No such file" in cluster.log_of("n3")
-    await_said("n1", "CA_FILE")
+    await_said("n1", "n2", "CA_FILE")
     (line,) = [each for each in cluster.raftctl("n1", "status").splitlines() if "calls n2" in each]
     assert line.startswith("n1 is not ready: no leader is known")
     assert "its certificate is refused (unable to get local issuer certificate)" in line
@@ -76,8 +78,10 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     cluster.own_settings["n3"]["SECRET"] = "what somebody has mistyped"
     cluster.start()
     cluster.leader("n1", "n2")
-    for name, other in (("n1", "n3"), ("n3", "n1")):
-        await_said(name, "SECRET")
+    pairs = ("n1", "n3"), ("n3", "n1")
+    for name, other in pairs:
+        await_said(name, other, "SECRET")
+    for name, other in pairs:
         assert f"calls {other} at " in (printed := cluster.raftctl(name, "status"))
         assert "Set the same RAFTDJANGO['SECRET']" in printed
         assert "most likely no majority" not in printed

@@ -93,14 +93,14 @@ class RaftNode:
                 else:
                     self._add(opened[-1])
             await self._http.start()
-            for group in self.groups.values():
+            for group in list(self.groups.values()):
                 await group.start()
         except BaseException as error:
             await self._undo_start(opened, f"{error}")
             if isinstance(error, OSError | sqlite3.Error):
                 raise StartRefused(f"{error}. DATA_DIR is {self.settings.data_dir}.") from error
             raise
-        for name in self.standbys:
+        for name in [name for name in self.standbys if name not in self._reopening]:
             self._begin(name, self._heal(name))
         logger.info(
             "raftnode %s started: %s, groups %s, data in %s",
@@ -200,6 +200,8 @@ class RaftNode:
         async def run() -> None:
             try:
                 await opening
+            except StartRefused as refusal:
+                self._fail(f"{refusal}")
             except Exception as error:
                 self._fail(f"Group {name} could not be opened anew: {error}")
             finally:

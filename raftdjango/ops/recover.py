@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftcore import align
-from raftcore.storage.errors import StorageError
+from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
@@ -211,6 +211,15 @@ def _read_database(database: Path, node_id: str) -> tuple[AppliedState, dict[str
 def _open_log(folder: Path) -> WriteAheadLog:
     try:
         return WriteAheadLog.open(folder)
+    except LogDamaged as error:
+        raise CommandRefused(
+            gettext(
+                "The log in %(path)s is damaged: %(what)s. To go by the database alone, move that "
+                "folder away and run this command again. Entries that only this log has are then "
+                "lost."
+            )
+            % {"path": folder, "what": error.what}
+        ) from error
     except (StorageError, OSError) as error:
         raise CommandRefused(
             gettext("The log in %(path)s cannot be used: %(error)s")

@@ -202,10 +202,12 @@ def test_the_start_finds_a_damaged_database(cluster: Cluster, harm: Callable[[Pa
     before = healings(cluster, victim)
     assert cluster.stop(victim) == 0
     harm(cluster.database(victim))
+    cluster.database(victim).chmod(0o640)
     damaged = cluster.database(victim).read_bytes()
     cluster.start(victim)
     (kept,) = kept_files(await_healing(cluster, victim, before))
     assert kept.read_bytes() == damaged
+    assert cluster.database(victim).stat().st_mode & 0o777 == 0o640
 
 
 @slow
@@ -238,7 +240,6 @@ def test_a_damaged_wal_leaves_pages_of_two_times(cluster: Cluster, case: str) ->
     cluster.assert_equal()
     wal = damage.beside(cluster.database(victim), "-wal")
     sound_bytes = wal.stat().st_size
-    writer.call("bulk", case, 300, 1)
     writer.call("make_accounts", [case], 5)
     cluster.assert_equal()
     cluster.kill(victim)

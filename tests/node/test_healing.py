@@ -125,6 +125,7 @@ def test_the_first_and_the_latest_damaged_files_are_kept(tmp_path: Path) -> None
         set_log_aside(tmp_path)
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert {str(path.relative_to(tmp_path)): path.read_text() for path in files} == {
+        "db": "",
         "db.damaged-1": "a",
         "db.damaged-1-wal": "a",
         "log.damaged-1/1.wal": "a",

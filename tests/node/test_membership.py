@@ -35,7 +35,7 @@ from raftdjango.node.snapshots.receive import SnapshotReceiver
 from raftdjango.node.snapshots.uploaded import keep
 from raftdjango.wire.peer_pb2 import CopyPart, Join
 from tests.api.machines import GROUP, Machines, free_urls, on_machines
-from tests.harness import applied_index, dump
+from tests.harness import applied_index, damage, dump
 from tests.waiting import await_until
 
 if TYPE_CHECKING:
@@ -197,9 +197,9 @@ def test_a_copy_does_not_take_the_database_back_in_time(tmp_path, monkeypatch, u
     slow_fetch, is_here, go_on = held_fetch()
     database = tmp_path / "n2" / "db.sqlite3"
 
-    def noted_install(self, shown):
+    def noted_install(self, shown, **options):
         before, index = dump(database), applied_index(database)
-        install(self, shown - unapplied)
+        install(self, shown - unapplied, **options)
         installed.append((index - applied_index(database), dump(database) == before))
 
     async def scenario(machines):
@@ -226,8 +226,8 @@ def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path, monke
     slow_fetch, is_here, go_on = held_fetch()
     database, digest = tmp_path / "n2" / "db.sqlite3", b"d" * 32
 
-    def noted_install(self, shown):
-        install(self, shown)
+    def noted_install(self, shown, **options):
+        install(self, shown, **options)
         steps.append(applied_index(database) - shown)
 
     async def scenario(machines):
@@ -397,13 +397,9 @@ def test_a_machine_that_was_removed_while_it_was_away(tmp_path: Path, lost: str)
         await until(lambda: len(members_of(machines, "n1")) == len(members_of(machines, "n2")) == 2)
         if lost != "nothing":
             without_database(machines.folder / "n3", compacted="log" in lost)
-        if "log" in lost:
-            with pytest.raises(StartRefused, match=r"was removed .* raftnode --join"):
-                await machines.start("n3")
-        else:
-            await machines.start("n3")
-            await until(lambda: "was removed" in machines.nodes["n3"].failure)
-            await machines.stop("n3")
+        await machines.start("n3")
+        await until(lambda: "was removed" in machines.nodes["n3"].failure)
+        await machines.stop("n3")
         # For `raftctl status`, which finds no raftnode there.
         assert "was removed" in why_it_ended(machines.folder / "n3" / "raft")
 
@@ -503,6 +499,35 @@ def test_an_observer_has_the_data_and_no_vote(tmp_path: Path) -> None:
         member = machines.nodes["n3"].groups[GROUP].state.node_id
         await change(machines, "n2", ChangeMember(member, role=MemberRole.VOTER))
         await until(lambda: voters(machines, "n1") == {"n1", "n2", "n3"})
+
+    on_machines(tmp_path, scenario)
+
+
+def test_an_observer_with_a_damaged_log_returns_as_one_unless_it_was_removed(
+    tmp_path: Path,
+) -> None:
+    """Only the others know its role, since its database is lost, too."""
+
+    async def damaged_start(machines: Machines) -> None:
+        without_database(tmp_path / "n3", compacted=False)
+        damage.remove_all_segments(tmp_path / "n3" / "raft" / GROUP / "log")
+        await machines.start("n3")
+
+    async def scenario(machines: Machines) -> None:
+        await formed(machines, "n1")
+        await join(machines, "n3", observer=True)
+        await machines.stop("n3")
+        await damaged_start(machines)
+        await until(lambda: GROUP in machines.nodes["n3"].groups)
+        await until(lambda: status(machines, "n3")["ready"])
+        member = machines.nodes["n3"].groups[GROUP].state.node_id
+        assert machines.nodes["n1"].groups[GROUP].roster.rows[member].role is MemberRole.OBSERVER
+
+        await machines.stop("n3")
+        await change(machines, "n1", ChangeMember(member, role=MemberRole.LEAVING))
+        await damaged_start(machines)
+        standby = machines.nodes["n3"].standbys[GROUP]
+        await until(lambda: "n3 was removed" in standby.status()["not_ready_reason"])
 
     on_machines(tmp_path, scenario)
 

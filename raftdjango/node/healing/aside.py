@@ -47,6 +47,10 @@ def set_database_aside(database: Path) -> Path | None:
             wal.rename(_beside(kept, "-wal"))
     for end in ("-wal", "-shm", "-journal"):
         _beside(database, end).unlink(missing_ok=True)
+    if kept is not None and kept.exists():
+        # The new database is as private as the old one.
+        database.touch(0o600)
+        shutil.copymode(kept, database)
     sync_folder(database.parent)
     return kept
 

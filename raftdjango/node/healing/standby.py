@@ -48,6 +48,7 @@ class Standby:
             "expected": {},
             "ready": False,
             "not_ready_reason": reason,
+            "may_serve_reads": False,
             "differs": "",
             "damage": reason,
         }

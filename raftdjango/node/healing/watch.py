@@ -22,7 +22,7 @@ from raftdjango.applier import open_database
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.damage_report import drop_damage_report, is_damage_reported, report_damage
 from raftdjango.node.errors import DatabaseDamaged
-from raftdjango.node.healing.aside import set_database_aside
+from raftdjango.node.healing.aside import is_lost, set_database_aside
 from raftdjango.node.healing.marks import note_lost_entries
 from raftdjango.sql.integrity import describe, find_damage, may_be_damage
 
@@ -76,7 +76,7 @@ class DamageWatch:
         self._loop = asyncio.get_running_loop()
         self._database = opened.database.resolve()
         self._inodes = {end: _inode(self._database, end) for end in ("", "-wal", "-shm")}
-        self._is_log_damaged = self._is_checking = self._is_stopped = False
+        self._must_reopen = self._is_checking = self._is_stopped = False
         self._check_at = 0.0
         self._applier_error: BaseException | None = None
         self._rescue: asyncio.Task[None] | None = None
@@ -95,7 +95,7 @@ class DamageWatch:
 
     def tick(self) -> None:
         """Look for lost files and for reports, or go on healing. Call this once a second."""
-        if self._is_log_damaged:
+        if self._must_reopen:
             self._reopen()
         elif self._state.database_damage:
             self._heal()
@@ -127,7 +127,7 @@ class DamageWatch:
             self._faults.on_core_failure(error)
             return
         # Opening the log again reads all of it, and says what is wrong.
-        self._is_log_damaged = True
+        self._must_reopen = True
         self._state.damage = "its log is damaged"
         self._step_down()
         if isinstance(error, EntriesLost):
@@ -168,12 +168,14 @@ class DamageWatch:
 
     def _notice_loss(self) -> bool:
         """Begin to heal if one of SQLite's files was deleted, and return whether one was."""
-        if self._rescue is not None:
+        if self._rescue is not None or self._must_reopen:
             return True
         if (name := self._lost_file()) is None:
             return False
-        why = f"its database file {name} was deleted"
-        if self._is_alone and not self._is_stopped:
+        why = f"its database file {name} was deleted or emptied"
+        if not self._opened.identity.cluster_id:  # The file had no data yet.
+            self._must_reopen = True
+        elif self._is_alone and not self._is_stopped:
             self._rescue = self._loop.create_task(self._write_anew(why))
         else:
             self._on_found(why)
@@ -181,7 +183,7 @@ class DamageWatch:
 
     def _lost_file(self) -> Path | None:
         database = self._database
-        if _inode(database, "") != self._inodes[""]:
+        if is_lost(database) or _inode(database, "") != self._inodes[""]:
             with suppress(FileNotFoundError):
                 if database.stat().st_size > HEADER_ONLY_BYTES:
                     return None  # A person has put it there, and decides: see `file_check.py`.
@@ -203,6 +205,8 @@ class DamageWatch:
         except (sqlite3.Error, OSError) as error:
             self._on_found(f"{why}, and could not be written anew ({error})")
         else:
+            report_damage(self._opened.group_dir)  # An emptied file reads as zeros.
+            self._must_reopen = True
             self._reopen()
 
     def _copy_open_database(self) -> None:
@@ -231,12 +235,7 @@ class DamageWatch:
 
     def _on_checked(self, finding: str, began: float) -> None:
         self._is_checking = False
-        if (
-            self._state.database_damage
-            or self._is_stopped
-            or self._is_log_damaged
-            or self._notice_loss()
-        ):
+        if self._state.database_damage or self._is_stopped or self._notice_loss():
             return
         if finding:
             self.on_damage(finding)

@@ -2,7 +2,8 @@
 
 The pause is that writer's longest time without a write. It is compared with the time that the same
 migration takes on stock SQLite. Nodes on one machine share its processors and its disk, so a
-cluster of one node shows best what a node on a machine of its own would need.
+cluster of one node shows best what a node on a machine of its own would need. The CPU time is
+that of `migrate` and of the busiest node together.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.processes import cpu_s
 from benchmarks.systems import StockSQLite, manage
 from tests.harness import ROOT, Cluster
 
@@ -39,11 +41,14 @@ class Site(NamedTuple):
 
     migrating: dict[str, str]
     writing: dict[str, str]
+    nodes: tuple[int, ...] = ()
+    """The process ids of the raftnodes."""
 
 
 class Result(NamedTuple):
     migration_s: float
     pause_s: float
+    cpu_s: float
     memory_mib: float
     errors: dict[str, int]
 
@@ -69,7 +74,8 @@ def cluster_site(stack: ExitStack, folder: Path, size: int, file: Path) -> Site:
     for name in cluster.names:
         with closing(cluster.client(name)) as client:
             client.refresh(timeout_s=TIMEOUT_S)
-    return Site(cluster.environment("n1"), cluster.environment(cluster.names[-1]))
+    nodes = tuple(process.pid for process in cluster.nodes.values())
+    return Site(cluster.environment("n1"), cluster.environment(cluster.names[-1]), nodes)
 
 
 def measure(site: Site, migration: str) -> Result:
@@ -79,14 +85,16 @@ def measure(site: Site, migration: str) -> Result:
     write = [sys.executable, "-m", "benchmarks.migrating.writer"]
     with subprocess.Popen(write, env=site.writing, stdin=subprocess.PIPE, **options) as writer:
         writer.stdout.readline()
+        before = {pid: cpu_s(pid) for pid in site.nodes}
         command = [sys.executable, "-m", "benchmarks.migrating.migrate", migration]
         output = subprocess.run(command, env=site.migrating, check=True, **options).stdout
         written = json.loads(writer.communicate("")[0])
     took = re.search(r"OK \(([\d.]+)s\)", output)
     assert took, output
     print(output[output.index("  Applying") : took.end()], file=sys.stderr)
-    memory_mib = int(output.split()[-1]) / 1024
-    return Result(float(took[1]), written["longest_s"], memory_mib, written["errors"])
+    used_s, peak_kib = map(float, output.split()[-2:])
+    used_s += max((cpu_s(pid) - before[pid] for pid in site.nodes), default=0)
+    return Result(float(took[1]), written["longest_s"], used_s, peak_kib / 1024, written["errors"])
 
 
 def run_round(rows: int, sizes: list[int]) -> dict[tuple[str, str], Result]:
@@ -111,16 +119,16 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     rounds = [run_round(options.rows, options.nodes) for _ in range(options.rounds)]
-    print("| migration | system | migration, s | pause, s | pause / SQLite | MiB | errors |")
-    print("|---|---|---|---|---|---|---|")
+    print("| migration | system | migration, s | pause, s | pause / SQLite | CPU, s | MiB | errors |")
+    print("|---|---|---|---|---|---|---|---|")
     for migration, name in rounds[0]:
         results = [each[migration, name] for each in rounds]
-        took_s, pause_s, memory = (median(result[at] for result in results) for at in range(3))
+        took_s, pause_s, used_s, memory = (median(each[at] for each in results) for at in range(4))
         ratio = median(
             each[migration, name].pause_s / each[migration, "sqlite"].migration_s for each in rounds
         )
         errors = sorted({kind for result in results for kind in result.errors})
-        figures = f"{took_s:.1f} | {pause_s:.1f} | {ratio:.1f} | {memory:.0f}"
+        figures = f"{took_s:.1f} | {pause_s:.1f} | {ratio:.1f} | {used_s:.1f} | {memory:.0f}"
         print(f"| {migration} | {name} | {figures} | {', '.join(errors)} |")
 
 

@@ -29,7 +29,7 @@ from raftdjango.models import LockPlace, NamedLock
 from raftdjango.transaction import atomic_retry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from types import TracebackType
 
     from django.db.models import QuerySet
@@ -62,7 +62,8 @@ class HeldLock:
         self.lost = False
         """Whether this process knows that it no longer holds the lock."""
         self._place_id = 0
-        self._spared: set[tuple[int, int]] = set()
+        self._spared: dict[tuple[int, int], float] = {}
+        """Until when each expired place is left alone, by its key and its last renewal."""
 
     # -- for the holder ------------------------------------------------------------------------
 
@@ -117,8 +118,10 @@ class HeldLock:
                 lease_ms=int(1000 * self.lease_s),
             )
 
+        asked_at = time.monotonic()
         place = last_place()
         self._place_id, self.token = place.pk, place.token
+        self._spare(self._places().filter(token__lt=self.token), asked_at)
 
     def is_first(self) -> bool:
         """Delete expired places in the queue, and return whether this process holds the lock."""
@@ -139,20 +142,33 @@ class HeldLock:
 
     def _remove_if_expired(self, place: LockPlace) -> bool:
         """Delete another process's place if its lease has expired. Return whether it was."""
-        if _is_alive(place, self._now_ms()):
+        if _is_alive(place, self._now_ms()) or self._is_spared(place):
             return False
         asked_at = time.monotonic()
         with transaction.atomic(using=self.using):
             self._now_ms_under_write_lock()
-            # If the write lock took long to get, the holder's renewal may be queued behind this
-            # transaction. Spare the place once, so that the renewal can pass.
-            has_waited = 1000 * (time.monotonic() - asked_at) > place.lease_ms / RENEWALS_PER_LEASE
-            if has_waited and (place.pk, place.renewed_ms) not in self._spared:
-                self._spared.add((place.pk, place.renewed_ms))
+            self._spare([place], asked_at)
+            if self._is_spared(place):
                 return False
             # If the place was renewed meanwhile, this deletes nothing.
             deleted, _ = self._places().filter(pk=place.pk, renewed_ms=place.renewed_ms).delete()
         return deleted > 0
+
+    def _spare(self, places: Iterable[LockPlace], asked_at: float) -> None:
+        """After a long wait for the write lock, give others' renewals as long, up to a lease.
+
+        They have waited too, and a slower machine may still be applying the migration that was in
+        the way. A place is spared once, so that a dead holder's does end.
+        """
+        now = time.monotonic()
+        waited_s = now - asked_at
+        for place in places:
+            lease_s = place.lease_ms / 1000
+            if waited_s > lease_s / RENEWALS_PER_LEASE:
+                self._spared.setdefault((place.pk, place.renewed_ms), now + min(waited_s, lease_s))
+
+    def _is_spared(self, place: LockPlace) -> bool:
+        return time.monotonic() < self._spared.get((place.pk, place.renewed_ms), 0.0)
 
     def _places(self) -> QuerySet[LockPlace]:
         return LockPlace.objects.using(self.using).filter(lock=self.name)

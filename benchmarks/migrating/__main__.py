@@ -92,9 +92,9 @@ def measure(site: Site, migration: str) -> Result:
     took = re.search(r"OK \(([\d.]+)s\)", output)
     assert took, output
     print(output[output.index("  Applying") : took.end()], file=sys.stderr)
-    used_s, peak_kib = map(float, output.split()[-2:])
+    used_s, memory_mib = map(float, output.split()[-2:])
     used_s += max((cpu_s(pid) - before[pid] for pid in site.nodes), default=0)
-    return Result(float(took[1]), written["longest_s"], used_s, peak_kib / 1024, written["errors"])
+    return Result(float(took[1]), written["longest_s"], used_s, memory_mib, written["errors"])
 
 
 def run_round(rows: int, sizes: list[int]) -> dict[tuple[str, str], Result]:
@@ -119,7 +119,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     rounds = [run_round(options.rows, options.nodes) for _ in range(options.rounds)]
-    print("| migration | system | migration, s | pause, s | pause / SQLite | CPU, s | MiB | errors |")
+    print(
+        "| migration | system | migration, s | pause, s | pause / SQLite | CPU, s | MiB | errors |"
+    )
     print("|---|---|---|---|---|---|---|---|")
     for migration, name in rounds[0]:
         results = [each[migration, name] for each in rounds]

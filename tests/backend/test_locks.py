@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import threading
 import time
+from contextlib import nullcontext
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.db import transaction
 from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
+from raftdjango import locks
 from raftdjango.exceptions import LockLost, LockNotAcquired, TransactionConflict
 from raftdjango.locks import HeldLock, leader_only, lock
 from raftdjango.models import LockPlace, NamedLock
@@ -96,6 +99,30 @@ class TestQueue(TransactionTestCase):
         assert not second._remove_if_expired(seen)
         assert not second.is_first()
         assert first.is_first()
+
+    def test_a_holder_is_spared_for_a_lease_after_a_pause_of_all_writes(self) -> None:
+        """Its machine may be slower to apply a migration than that of the process that waits."""
+        clock, now_ms = mock.Mock(return_value=0.0), HeldLock._now_ms_under_write_lock
+
+        def after_a_pause(held: HeldLock) -> int:
+            clock.return_value += 60
+            return now_ms(held)
+
+        pause = mock.patch.object(HeldLock, "_now_ms_under_write_lock", after_a_pause)
+        self.enterContext(mock.patch.object(locks, "time", mock.Mock(monotonic=clock)))
+        for joins_in_the_pause in (False, True):
+            holder = place()
+            LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
+            with pause if joins_in_the_pause else nullcontext():
+                waiter = place()
+            with nullcontext() if joins_in_the_pause else pause:
+                assert not waiter.is_first()
+            clock.return_value += holder.lease_s - 1
+            assert not waiter.is_first()
+            clock.return_value += 2
+            with pause:
+                assert waiter.is_first()
+            waiter.leave()
 
     def test_the_decorator_takes_the_lock_for_each_call(self) -> None:
         held: list[int] = []

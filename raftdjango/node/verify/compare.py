@@ -304,7 +304,8 @@ class Verifier:
             return
         logger.warning(
             "Group %s: another program has written to %s. Only Django may do that: what it "
-            "changed is not on the other nodes. The database is compared with theirs.",
+            "changed is not on the other nodes. The database is compared with theirs. (Rarely, a "
+            "large migration on this machine looks the same; the comparison then finds nothing.)",
             state.name,
             database,
         )

@@ -63,7 +63,10 @@ class RabbitMQ(Broker):
         folder.mkdir()
         (folder / "plugins").write_text("[].")
         port, names_port, peer_port, control_port = free_ports(4)
-        on_loopback = "-kernel inet_dist_use_interface {127,0,0,1}"
+        # Erlang would listen on all addresses, and its idle threads would spin.
+        erlang = (
+            "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none"
+        )
         environment = os.environ | {
             "HOME": str(folder),
             "ERL_EPMD_PORT": str(names_port),
@@ -71,8 +74,8 @@ class RabbitMQ(Broker):
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_NODE_PORT": str(port),
             "RABBITMQ_DIST_PORT": str(peer_port),
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": on_loopback,
-            "RABBITMQ_CTL_ERL_ARGS": on_loopback,
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": erlang,
+            "RABBITMQ_CTL_ERL_ARGS": erlang,
             "RABBITMQ_CTL_DIST_PORT_MIN": str(control_port),
             "RABBITMQ_CTL_DIST_PORT_MAX": str(control_port),
             "RABBITMQ_MNESIA_BASE": str(folder / "data"),

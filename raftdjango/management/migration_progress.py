@@ -31,7 +31,7 @@ WORDS_SHOWN = 4
 
 WAITING = "waiting for the write lock"
 RUNNING = "running on this machine"
-APPLYING = "the nodes are applying it"
+APPLYING = "waiting for the nodes to apply it"
 
 
 @contextmanager

@@ -102,7 +102,9 @@ def test_migrate_and_all_kinds_of_writers_wait_for_the_appliers(
 
     for gate in quick:
         gate.open()
-    shown = r"\n +\d+ s: the nodes are applying it\n  Applying growing.0002_customer... OK\n"
+    shown = (
+        r"\n +\d+ s: waiting for the nodes to apply it\n  Applying growing.0002_customer... OK\n"
+    )
     assert re.search(shown, migrating.result())
     readers[0].call("write_blindly", "while one machine is still at it")
     slow.open()
@@ -134,6 +136,21 @@ def test_migrate_is_killed_before_its_commit(cluster: Cluster) -> None:
     killed.kill()
     assert_second_migration(cluster, is_applied=False)
     assert "0002_customer... OK" in cluster.worker("n2").call("migrate", "0002")
+    assert_second_migration(cluster, is_applied=True)
+
+
+def test_the_raftnode_is_killed_before_the_commit(cluster: Cluster) -> None:
+    name = cluster.followers()[0]
+    gate, migrating = Gate(cluster.folder / name, WORKER), cluster.worker(name)
+    gate.close()
+    migrating.begin("migrate", "0002")
+    wait_until(gate.reached.exists, "the migration in its worker")
+    cluster.kill(name)
+    cluster.worker(cluster.leader(*set(cluster.names) - {name})).call("write_blindly", "between")
+    cluster.start(name)
+    cluster.await_status(name)
+    gate.open()
+    assert "0002_customer... OK" in migrating.result()
     assert_second_migration(cluster, is_applied=True)
 
 

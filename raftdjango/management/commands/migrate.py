@@ -42,17 +42,17 @@ if TYPE_CHECKING:
 ATTEMPTS = 3
 """How often a migration is tried if it loses the write lock, as it does when the leader changes."""
 LOST = (
-    "The migrations reported as OK above are done. The last one was undone, unless it is marked atomic = "
-    "False. Run migrate again."
+    "The migrations reported as OK above are done. One without an OK was undone, unless it is "
+    "marked atomic = False. Run migrate again."
 )
 FENCED_OFF = (
     "The migrations reported as OK above are done. The last one was undone; if it is marked atomic = False, "
     "the steps before the lock was lost are done. Run migrate again: it does what is left."
 )
 UNCERTAIN = (
-    "The migrations reported as OK above are done. The nodes may still apply the last one, and then "
-    "they record it too, unless it is marked atomic = False. Run migrate again once this machine's "
-    "raftnode is ready: it does what is left."
+    "The migrations reported as OK above are done. The nodes may still apply one without an OK, "
+    "and then they record it too, unless it is marked atomic = False. Run migrate again once this "
+    "machine's raftnode is ready: it does what is left."
 )
 AGAIN = "\n  Another transaction came first; nothing was written, trying again. It said: {error}"
 

@@ -20,6 +20,7 @@ from raftcore.errors import InvariantViolation
 from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
+from raftdjango.client.lost_database import note_database
 from raftdjango.node.bootstrap.decisions import Roster
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import DatabaseDamaged, DatabaseIncomplete, LogLost, StartRefused
@@ -73,6 +74,7 @@ class OpenedGroup:
 
     def save_cluster_id(self, cluster_id: bytes) -> None:
         """Write the cluster's id to the identity file, unless it is there already."""
+        note_database(self.group_dir, self.database)
         if self.identity.cluster_id != cluster_id:
             self.identity = with_cluster(self.identity, cluster_id)
             # This happens once in a cluster's life, so the event loop may wait for the disk.

@@ -15,10 +15,13 @@ from django.db.utils import DatabaseErrorWrapper
 
 from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import local_state
+from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
 from raftdjango.conf import get_settings, group_of
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.sql.integrity import may_be_damage
 
 if TYPE_CHECKING:
+    import sqlite3
     from types import TracebackType
 
 TRUSTED_S = 0.001
@@ -29,9 +32,27 @@ class DatabaseFile:
     """Remembers which file a connection has open. Create it before the connection."""
 
     def __init__(self, path: str) -> None:
+        """Raise `ClusterUnavailable` if the file is lost, and the raftnode has yet to replace it."""
         self._path = os.path.abspath(path)  # noqa: PTH100 - the process may change its folder
+        self.refuse_if_lost()
         self._identity = self._present_identity()
         self._trusted_until = 0.0
+
+    def refuse_if_lost(self) -> None:
+        """Raise `ClusterUnavailable` where a new connection would find an empty database."""
+        if is_nearly_empty(self._path) and awaits_its_data(
+            get_settings().data_dir, Path(self._path)
+        ):
+            raise ClusterUnavailable(
+                f"The database file {self._path} is lost or was damaged, and this machine's "
+                "raftnode has yet to make it anew. See how far it is: manage.py raftctl status."
+            )
+
+    def pin(self, connection: sqlite3.Connection) -> None:
+        """Have a new connection open the `-wal` now. Later, that name may be another database's."""
+        if not self.is_here():
+            self.refuse_if_lost()
+        connection.execute("PRAGMA schema_version").fetchall()
 
     def is_here(self) -> bool:
         """Return whether the connection's file is still the one that its raftnode writes to."""

@@ -49,6 +49,7 @@ class Standby:
             "ready": False,
             "not_ready_reason": reason,
             "may_serve_reads": False,
+            "read_only": True,
             "differs": "",
             "damage": reason,
         }

@@ -21,6 +21,7 @@ from raftcore.storage.errors import LogDamaged
 from raftdjango.applier import open_database
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.damage_report import drop_damage_report, is_damage_reported, report_damage
+from raftdjango.client.lost_database import is_nearly_empty
 from raftdjango.node.errors import DatabaseDamaged
 from raftdjango.node.healing.aside import is_lost, set_database_aside
 from raftdjango.node.healing.marks import note_lost_entries
@@ -39,8 +40,6 @@ logger = logging.getLogger("raftdjango.node")
 
 CHECK_AGAIN_S = 10.0
 """The least pause after a check that found nothing. It is also ten times as long as that check."""
-HEADER_ONLY_BYTES = 4096
-"""The size of a database without tables, as `PRAGMA journal_mode` of a worker creates it."""
 JOIN_S = 0.5
 BEING_CHECKED = "its database may be damaged, and is being checked"
 TAKES_A_COPY = "it takes a copy from another member"
@@ -184,10 +183,8 @@ class DamageWatch:
     def _lost_file(self) -> Path | None:
         database = self._database
         if is_lost(database) or _inode(database, "") != self._inodes[""]:
-            with suppress(FileNotFoundError):
-                if database.stat().st_size > HEADER_ONLY_BYTES:
-                    return None  # A person has put it there, and decides: see `file_check.py`.
-            return database
+            # If a person has put another database there, that person decides: see `file_check.py`.
+            return database if is_nearly_empty(database) else None
         for end in ("-wal", "-shm"):
             if _inode(database, end) != self._inodes[end]:
                 return database.with_name(database.name + end)

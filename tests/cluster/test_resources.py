@@ -76,8 +76,7 @@ def test_workers_beyond_the_hard_limit_are_refused_and_the_others_go_on(tmp_path
         assert early.call("items") == {"before": 0, "after": 0}
 
 
-@pytest.mark.parametrize("is_http", [False, True])
-def test_a_burst_of_connections_never_takes_the_last_descriptors(tmp_path, is_http):
+def test_http_connections_never_take_the_last_descriptors(tmp_path):
     limit = 2 * OPEN_FILES_RESERVED
     with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30) as cluster:
         # Linux doubles its table of descriptors when one is needed beyond it, and never shrinks it.
@@ -88,11 +87,8 @@ def test_a_burst_of_connections_never_takes_the_last_descriptors(tmp_path, is_ht
         url = urlsplit(cluster.urls["n1"])
         with ExitStack() as idle:
             cluster.signal(signal.SIGSTOP)
-            if is_http:
-                for _ in range(limit + 50):
-                    idle.enter_context(socket.create_connection((url.hostname, url.port)))
-            else:
-                connect(cluster, limit + 50, idle)
+            for _ in range(limit + 50):
+                idle.enter_context(socket.create_connection((url.hostname, url.port)))
             cluster.signal(signal.SIGCONT)
             # The log has to open a new segment for this.
             early.call("large_block", "meanwhile", 20, 1024 * 1024)

@@ -7,6 +7,7 @@ import socket
 import stat
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Self
 from unittest.mock import Mock
 
@@ -17,7 +18,7 @@ from raftdjango.entries import Barrier, VerdictKind, entry_pb2
 from raftdjango.node.worker_socket import server
 from raftdjango.wire import worker_pb2
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, command, insert, make_table
-from tests.waiting import wait_until
+from tests.waiting import await_until, wait_until
 
 NodeRefusal = worker_pb2.Refusal
 
@@ -381,3 +382,22 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
             return len(worker_socket)
 
     assert uvloop.run(connections_left()) == 0
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_a_burst_of_refused_workers_takes_few_descriptors(tmp_path_factory, monkeypatch, run):
+    path, descriptors = tmp_path_factory.mktemp("c") / "s", []
+    monkeypatch.setattr(server, "is_reserved", lambda each: not descriptors.append(each))
+
+    async def burst():
+        worker_socket = server.WorkerSocket(path, command_bytes_max=100, session=Mock())
+        await worker_socket.start()
+        with ExitStack() as workers:
+            for _ in range(100):
+                workers.enter_context(socket.socket(socket.AF_UNIX)).connect(str(path))
+            await await_until(lambda: len(descriptors) == 100, "the refusals")
+            await worker_socket.stop()
+            await asyncio.sleep(0.01)
+
+    run(burst())
+    assert len(set(descriptors)) < 10

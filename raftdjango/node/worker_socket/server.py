@@ -98,7 +98,7 @@ class WorkerSocket:
             asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        """Accept one connection. After one that has to be refused, wait until that is done.
+        """Accept one connection in each turn of the event loop.
 
         The event loop's own server would accept a whole burst before it refuses the first, and so
         take the descriptors that the node needs itself.
@@ -113,20 +113,14 @@ class WorkerSocket:
             loop.remove_reader(listener)
             loop.call_later(ACCEPT_AGAIN_S, self._listen)
             return
-        if must_wait := is_reserved(accepted.fileno()):
-            loop.remove_reader(listener)
         task = loop.create_task(loop.connect_accepted_socket(lambda: Connection(self), accepted))
         self._opening.add(task)
-        task.add_done_callback(partial(self._on_opened, accepted, must_wait=must_wait))
+        task.add_done_callback(partial(self._on_opened, accepted))
 
-    def _on_opened(
-        self, accepted: socket.socket, task: asyncio.Task[object], *, must_wait: bool
-    ) -> None:
+    def _on_opened(self, accepted: socket.socket, task: asyncio.Task[object]) -> None:
         self._opening.discard(task)
         if task.cancelled() or task.exception() is not None:
             accepted.close()
-        if must_wait:
-            self._listen()
 
     async def stop(self) -> None:
         """Close every connection. The clients will repeat their requests to the next raftnode."""

@@ -20,7 +20,8 @@ from django.db.models import F, signals
 from raftdjango.transaction import transaction_mode
 
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT %s UNION ALL SELECT i + 1 FROM n WHERE i < %s)"
-FILLED_BYTES = 16 * 1024 * 1024
+FILLED_BYTES = 900_000
+"""One statement fills in so many bytes, which is below the smallest limit of these tests."""
 
 
 class Base(models.Model):
@@ -81,7 +82,7 @@ def insert(model: type[Base], first: int, last: int, values: str = "") -> None:
 
 
 def fill(model: type[Base], rows: int, values: str = "", row_bytes: int = 0) -> None:
-    step = min(100_000, FILLED_BYTES // (row_bytes + 1))
+    step = min(100_000, FILLED_BYTES // (row_bytes + 1) or 1)
     for first in range(1, rows + 1, step):
         insert(model, first, min(first + step - 1, rows), values)
 
@@ -222,6 +223,12 @@ def update_counters(rows: int, size: int = 100) -> Iterator[None]:
         Page.objects.update(views=F("views") + 1)
 
 
+def delete_texts(rows: int, size: int = 100) -> Iterator[None]:
+    fill(Page, rows, text_of(size), size)
+    yield
+    execute("DELETE FROM project_page")
+
+
 def one_value(size: int) -> Iterator[None]:
     yield
     with transaction.atomic():
@@ -237,7 +244,7 @@ KINDS: dict[str, Callable[..., Iterator[None]]] = {
             *(cascade, cascade_with_signal, cascade_of_many, deep_cascade, tree_cascade),
             *(saves, saves_of_one_row, loaddata, bulk_create, bulk_update, executemany),
             *(insert_select, tiny_rows, tiny_children, delete_parents),
-            *(update_texts, update_counters, one_value),
+            *(update_texts, update_counters, delete_texts, one_value),
         )
     },
 }

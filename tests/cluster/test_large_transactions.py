@@ -60,6 +60,7 @@ def test_what_is_too_large_is_refused_before_memory_runs_out(shared, kind, rows,
     [
         ("tiny_rows", [120_000], 120_000),
         ("saves_of_one_row", [100, 500_000], 1),
+        ("delete_texts", [40, 900_000], 0),
         ("cascade", [20_000], 0),
     ],
 )

@@ -179,6 +179,8 @@ class Capture:
             # The driver's own method is called, so that this is not taken for a project's function.
             sqlite3.Connection.create_function(self.connection, _CONFLICT, 0, conflict)
             sqlite3.Connection.create_function(self.connection, _GROWN, 0, self.on_growth)
+            # Some builds overwrite deleted values. In a worker that only fills memory with zeros.
+            self.connection.execute("PRAGMA secure_delete = OFF")
             self.connection.execute(f"CREATE TEMP TABLE {PARENT} (id INTEGER PRIMARY KEY)")
             self.connection.execute(
                 f"CREATE TEMP TABLE {JOURNAL} (seq INTEGER PRIMARY KEY, spec INTEGER, op,"

@@ -6,10 +6,14 @@ Equal machines run out of these at the same entry, so replication would not help
 from __future__ import annotations
 
 import os
-import resource
 import sqlite3
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
+
+from raftdjango.systems import IS_UNIX
+
+if IS_UNIX:  # Windows has no such module, but imports this one for raftctl.
+    import resource
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -30,4 +30,4 @@ class FastScheduler(Scheduler):  # type: ignore[misc]
 def write_down(headers: dict[str, Any] | None = None, **kwargs: Any) -> None:
     assert headers is not None
     if "due" in headers:
-        note("sent", id=headers["id"], due=headers["due"])
+        note("sent", name=headers["periodic_task_name"], due=headers["due"])

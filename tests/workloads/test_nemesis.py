@@ -51,6 +51,7 @@ NEEDS_PROOF = sorted(
     FAULTS.keys()
     - {"kill-follower", "kill-clients", "pause-clients", "change-schema", "replace-machine"}
     - {"resync", "restore", "recover", "long-migration"}
+    - {"stuck-entry", "damage-page", "damage-log", "delete-database"}
 )
 """The others are what the harness does and waits for, or are seen in real databases."""
 

@@ -190,7 +190,7 @@ def _group_context(alias: str) -> dict[str, Any]:
         "node": get_settings().node_id,
     }
     try:
-        status = get_status(alias, timeout_s=STATUS_TIMEOUT_S)
+        status = get_status(alias, timeout_s=STATUS_TIMEOUT_S, may_start=True)
     except Unreachable as error:
         return {**context, "problem": str(error), **_offline_context(alias)}
     held_up_by = status.get("log_held_up_by")

@@ -103,6 +103,14 @@ def raw_settings() -> dict[str, Any]:
     return raw
 
 
+def lists_several_nodes() -> bool:
+    """Return whether `NODES` has more than one node. Wrong settings count as one node."""
+    try:
+        return len(raw_settings()["NODES"]) > 1
+    except (ImproperlyConfigured, KeyError, TypeError):
+        return False
+
+
 def replicated_aliases() -> list[str]:
     """Return the aliases of the replicated databases, in the order of `DATABASES`."""
     return [

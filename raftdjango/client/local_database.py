@@ -10,6 +10,7 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
+from raftdjango.conf import lists_several_nodes
 from raftdjango.system_tables.schema import project_tables_and_views, read_state, stored_outcome
 
 if TYPE_CHECKING:
@@ -51,10 +52,20 @@ def not_adopted(path: Path) -> str:
     shown = ", ".join(sorted(tables)[:5]) + (", ..." if len(tables) > 5 else "")
     return (
         f"Database file {path} holds tables ({shown}) but belongs to no cluster; nothing was "
-        f"changed in it. Stop what uses it. Move it away, for instance to {path.name}.before, and "
-        f"if there is a {path.name}-wal, which has its last writes, that to "
-        f"{path.name}.before-wal. Start the raftnodes, and make it the cluster's: manage.py "
-        f"raftctl adopt {path}.before"
+        f"changed in it. {_how_to_adopt(path)}"
+    )
+
+
+def _how_to_adopt(path: Path) -> str:
+    if not lists_several_nodes():
+        return (
+            "Stop what uses it, and make it the cluster's: manage.py raftctl adopt. That keeps the "
+            f"original as {path.name}.before."
+        )
+    return (
+        f"Stop what uses it. Move it away, for instance to {path.name}.before, and if there is a "
+        f"{path.name}-wal, which has its last writes, that to {path.name}.before-wal. Start the "
+        f"raftnodes, and make it the cluster's: manage.py raftctl adopt {path}.before"
     )
 
 

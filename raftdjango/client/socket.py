@@ -20,6 +20,7 @@ from raftdjango.client import pool
 from raftdjango.client.interface import INTERRUPTED, LockedOut, Outcome
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, not_served, other_user
+from raftdjango.client.starter import Starter, StartFailed
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import VerdictKind, decode_command, decode_verdict
@@ -44,14 +45,22 @@ ANSWER_GRACE_S = 1.0
 """How long the client waits beyond a deadline, because the node answers only at the deadline."""
 UNLOCK_S = 0.001
 """The timeout for unlocking. It is tiny because a raftnode that is gone has no locks to release."""
+STARTS_MAX = 3
+"""How many raftnodes one request starts. Its own entry may be what ends them."""
 NOTHING_WRITTEN = "Nothing was written: "
 """The start of a message about a write that certainly failed. Raftnodes use the same words."""
+
+NEEDS_NO_START = frozenset({"get_status", "keep_lock", "unlock"})
 
 Reason = worker_pb2.Refusal
 
 
 class UnknownOutcome(Exception):
     """A request timed out after a raftnode may have accepted it."""
+
+
+class NotRunning(ClusterUnavailable):
+    """No raftnode runs, and the request is not one that starts it."""
 
 
 class SocketClient:
@@ -64,14 +73,17 @@ class SocketClient:
         settings: Settings | None = None,
         database: Path | None = None,
         pooled: bool = False,
+        starter: Starter | None = None,
     ) -> None:
         """Prepare a client for a database alias, without connecting yet.
 
         `settings` and `database` default to those of the alias. With `pooled`, `close` leaves the
-        connection open for the next pooled client in this process.
+        connection open for the next pooled client in this process. With a `starter`, a request
+        that needs a raftnode starts one.
         """
         settings = settings or get_settings()
         self._alias = alias
+        self._starter = starter
         self._group = group_of(alias)
         self._path = settings.socket_path(self._group)
         self._folder = str(self._path.parent)
@@ -240,6 +252,7 @@ class SocketClient:
         absence = None
         pause = RECONNECT_S_MIN
         maybe_taken = False
+        starts = 0
         while True:
             sent = False
             try:
@@ -267,6 +280,8 @@ class SocketClient:
             except BaseException:
                 self._disconnect()  # The connection may be in the middle of a frame.
                 raise
+            if starts < STARTS_MAX and (took_s := self._start(request, timeout_s, maybe_taken)):
+                starts, deadline = starts + 1, deadline + took_s
             left = deadline - time.monotonic()
             absence = absence or NodeAbsence(
                 self._path, self._lock_path, worth_a_warning=timeout_s > GRACE_S
@@ -276,9 +291,29 @@ class SocketClient:
                 break
             time.sleep(min(left, pause * (0.5 + random.random())))  # noqa: S311 - jitter
             pause = min(pause * 2, RECONNECT_S_MAX)
-        if maybe_taken:
-            raise UnknownOutcome(why)
-        raise ClusterUnavailable(f"{NOTHING_WRITTEN}{why}")
+        raise UnknownOutcome(why) if maybe_taken else ClusterUnavailable(f"{NOTHING_WRITTEN}{why}")
+
+    def _start(
+        self,
+        request: worker_pb2.Request | None,
+        timeout_s: float,
+        maybe_taken: bool,  # noqa: FBT001
+    ) -> float:
+        """Start a raftnode if none runs and this client may. Return how long that took, or 0."""
+        if self._starter is None or timeout_s <= 0 or never_answers(self._path, self._database):
+            return 0.0
+        # A new node has no locks to keep or release, and looking at a cluster must not start it.
+        if request is not None and request.WhichOneof("body") in NEEDS_NO_START:
+            if self._starter.is_idle():
+                raise NotRunning(f"{NOTHING_WRITTEN}{self._no_raftnode}")
+            return 0.0
+        began = time.monotonic()
+        try:
+            return time.monotonic() - began if self._starter.start() else 0.0
+        except StartFailed as failure:
+            if maybe_taken:
+                raise UnknownOutcome(str(failure).removeprefix(NOTHING_WRITTEN)) from failure
+            raise
 
     def _connected(self, deadline: float) -> Stream:
         """Return the open connection, or open a new one and exchange hello and welcome on it."""
@@ -346,6 +381,11 @@ class SocketClient:
 
     @property
     def _no_raftnode(self) -> str:
+        if self._starter is not None:
+            return (
+                f"no raftnode answers at {self._path}; one starts when a write needs it, and logs "
+                f"to {self._starter.log}. To keep one running: manage.py raftnode"
+            )
         return f"no raftnode answers at {self._path}; start it with: manage.py raftnode"
 
     def _disconnect(self) -> None:

@@ -3,6 +3,8 @@
 Start reading at `process.py`, which runs one `Group` (`group.py`) for each replicated database.
 
     startup.py       opens a group from disk, after the checks of `startup_checks.py`
+    interpreter.py   the Python process around the node
+    on_demand.py     the node that starts by itself, after the checks of `sole_member.py`
     resources.py     temporary files and the limit of open files
     worker_socket/   requests from this machine's workers
     proposals/       a write on its way to the leader's log

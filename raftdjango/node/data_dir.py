@@ -3,6 +3,7 @@
     DATA_DIR/lock                    locked while a raftnode runs; holds its process id, and its
                                      modification time is when that raftnode ended
     DATA_DIR/ended                   why the last raftnode failed; removed by the next start
+    DATA_DIR/on-demand, claim        see client/on_demand_files.py
     DATA_DIR/<group>/identity.json   node id, group, incarnation, cluster id
     DATA_DIR/<group>/log/            the Raft log
     DATA_DIR/<group>/progress        how far log and database have come: see healing/marks.py
@@ -14,7 +15,6 @@ gets a new one, so peers can tell a node that has forgotten its votes from the n
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import sys
@@ -23,6 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from raftdjango.client.on_demand_files import FileLock, claim
 from raftdjango.node.errors import LogLost, StartRefused
 
 ENDED = "ended"
@@ -43,28 +44,37 @@ class Identity:
     """Empty until the cluster has formed."""
 
 
+class DataDirTaken(StartRefused):
+    """Another process has the lock of the data directory."""
+
+
 class DataDirLock:
     """The lock file that keeps a second raftnode out of a data directory."""
 
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, *, takes_over: bool = True) -> None:
+        """With `takes_over`, `acquire` first has a node that was started on demand end."""
         self._path = data_dir / "lock"
+        self._takes_over = takes_over
+        self._claim: FileLock | None = None
         self._descriptor = -1
 
     def acquire(self) -> None:
-        """Take the lock, or raise `StartRefused` naming the process that holds it."""
+        """Take the lock, or raise `DataDirTaken` naming the process that holds it."""
         import fcntl  # Windows has no fcntl, but imports this module for the admin.
 
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
+            self._claim = claim(self._path.parent) if self._takes_over else None
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
             os.close(descriptor)
-            if error.errno not in (errno.EAGAIN, errno.EACCES):
+            self.release()
+            if not isinstance(error, BlockingIOError):
                 raise
             process = f" (process {holder})" if holder else ""
-            raise StartRefused(
+            raise DataDirTaken(
                 f"Another raftnode{process} runs on this data directory: {self._path.parent}. "
                 "Stop it first, or give this one a DATA_DIR of its own."
             ) from None
@@ -87,6 +97,9 @@ class DataDirLock:
                 os.utime(self._descriptor)
             os.close(self._descriptor)
             self._descriptor = -1
+        if self._claim is not None:
+            self._claim.release()
+            self._claim = None
 
 
 def why_it_ended(data_dir: Path) -> str:

@@ -133,7 +133,7 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
     """Take this machine's lock for restores, and delete the prepared file when the context ends."""
     folder = get_settings().group_dir(group_of(alias)) / "given"
     # Raises `Unreachable` before any work is done if no raftnode is running.
-    get_status(alias, timeout_s=timeout_s)
+    get_status(alias, timeout_s=timeout_s, may_start=True)
     import fcntl  # Windows has no fcntl, but imports this module for raftctl and Celery's tasks.
 
     folder.mkdir(mode=0o700, exist_ok=True)

@@ -22,7 +22,7 @@ POLL_S = 0.3
 def begin_resync(alias: str, *, timeout_s: float) -> None:
     """Ask this machine's raftnode to copy another member's database, without waiting for it."""
     settings = get_settings()
-    get_status(alias, timeout_s=timeout_s)
+    get_status(alias, timeout_s=timeout_s, may_start=True)
     try:
         with closing(CopyClients(settings, group_of(alias)).to(settings.node_id, [])) as line:
             line.ask(CopyPart(resync=True))

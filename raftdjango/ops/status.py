@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,8 @@ import requests
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
+from raftdjango.client.socket import NotRunning
+from raftdjango.client.starter import StartFailed, starter_for
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
 from raftdjango.file_permissions import RUN_AS_ONE
@@ -83,10 +86,22 @@ class MemberSummary:
     health: Health
 
 
-def get_status(alias: str, *, timeout_s: float) -> dict[str, Any]:
-    """Return the status of this machine's raftnode, or raise `Unreachable`."""
+def get_status(alias: str, *, timeout_s: float, may_start: bool = False) -> dict[str, Any]:
+    """Return the status of this machine's raftnode, or raise `Unreachable`.
+
+    With `may_start`, a project without `NODES` gets a raftnode, which stays while this process uses
+    it.
+    """
     try:
-        return node_client(alias).status(timeout_s=timeout_s)
+        client = node_client(alias)
+        if may_start:
+            with suppress(NotRunning):
+                return client.status(timeout_s=timeout_s)
+            if starter := starter_for(alias):
+                starter.start()
+        return client.status(timeout_s=timeout_s)
+    except StartFailed as error:
+        raise Unreachable(str(error)) from error
     except (ReplicationError, OSError) as error:
         raise Unreachable(_why_unreachable(error)) from error
 
@@ -112,7 +127,7 @@ def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> dict[str, An
     """
     deadline = time.monotonic() + timeout_s
     while True:
-        status = get_status(alias, timeout_s=timeout_s)
+        status = get_status(alias, timeout_s=timeout_s, may_start=True)
         if status["leader"] is not None and status["level"] >= level:
             return status
         if time.monotonic() > deadline:

@@ -18,7 +18,6 @@ from raftdjango.conf import database_path, get_settings
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.health.free_space import shortage
-from raftdjango.node.resources import keep_temporary_files_in
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:
@@ -50,6 +49,8 @@ def vacuum(alias: str) -> Vacuumed:
             )
             % {"version": sqlite3.sqlite_version}
         )
+    from raftdjango.node.resources import keep_temporary_files_in  # Windows cannot import it.
+
     lock = DataDirLock(data_dir)
     try:
         lock.acquire()

@@ -295,7 +295,7 @@ def test_a_database_that_was_filled_before_has_a_way_in(tmp_path: Path) -> None:
     path = stock_database(tmp_path / "db.sqlite3")
     message = found({}, {"default": replicated(NAME=path)})["W023"]
     assert "holds tables (shop_code, shop_item) but belongs to no cluster." in message.msg
-    assert f"manage.py raftctl adopt {path}.before" in str(message.hint)
+    assert "manage.py raftctl adopt. That keeps the original" in str(message.hint)
     path.write_bytes(b"no database")
     assert not found({}, {"default": replicated(NAME=path)})
 

@@ -32,7 +32,7 @@ from raftdjango.backends.sqlite3.iterator import (
     SpillingCursor,
 )
 from raftdjango.backends.sqlite3.operations import DatabaseOperations
-from raftdjango.backends.sqlite3.replication import Replication, check_installed
+from raftdjango.backends.sqlite3.replication import Replication, catch_up, check_installed
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
 from raftdjango.conf import database_folder_problem
 from raftdjango.sql.classify import Kind, classify
@@ -76,6 +76,7 @@ class ReplicatedDatabaseWrapperMixin:
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> LockedConnection:
         """Open the local file, and set up capture and guard on the new connection."""
+        catch_up(self.alias)  # type: ignore[attr-defined]
         self.database_file = DatabaseFile(os.fspath(conn_params["database"]))
         try:
             connection: LockedConnection = self._connect(conn_params, LockedConnection)

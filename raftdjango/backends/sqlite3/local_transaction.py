@@ -54,7 +54,11 @@ class Interrupted(Exception):
 class LocalTransaction:
     """Opens and rolls back SQLite's transactions on one connection, and runs statements in them."""
 
-    def __init__(self, connection: LockedConnection, capture: Capture) -> None:
+    def __init__(
+        self, connection: LockedConnection, capture: Capture, set_up: Callable[[], None]
+    ) -> None:
+        """`set_up` is called for a database that no raftnode has set up, and may start one."""
+        self._set_up = set_up
         self.connection = connection
         self.explainer = Explainer(connection.rows, capture.guard)
         self.capture = capture
@@ -158,15 +162,28 @@ class LocalTransaction:
 
     def snapshot(self) -> Snapshot:
         """Return the state of the database that the connection sees now."""
-        try:
-            found = self.connection.rows(STATE_SQL)
-        except sqlite3.OperationalError as error:
-            if "raftdjango_state" not in str(error):
-                raise
-            found = []
+        found = self._state_rows()
+        if not found and self.state is not LocalState.WRITING:
+            # No transaction gets past this on such a file, so an open one has read nothing yet. Its
+            # lock would keep the raftnode out.
+            was_open = self.state is LocalState.READING
+            self.close()
+            self._set_up()
+            if was_open:
+                self.capture.follow_schema()
+                self.open_to_read()
+            found = self._state_rows()
         if not found:
             raise ClusterUnavailable(NOT_SET_UP)
         return Snapshot(*found[0])
+
+    def _state_rows(self) -> list[Any]:
+        try:
+            return self.connection.rows(STATE_SQL)
+        except sqlite3.OperationalError as error:
+            if "raftdjango_state" not in str(error):
+                raise
+            return []
 
     def interrupt(self) -> None:
         """From another thread, break off a running statement that keeps the applier waiting."""

@@ -17,8 +17,11 @@ from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.backends.sqlite3.write_lock import WriteLock
+from raftdjango.client.local_database import not_adopted
 from raftdjango.client.socket import SocketClient
-from raftdjango.conf import ENGINE, get_settings
+from raftdjango.client.starter import starter_for
+from raftdjango.conf import ENGINE, database_path, get_settings
+from raftdjango.exceptions import ClusterUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -33,7 +36,7 @@ class Parts(NamedTuple):
     """The replaceable parts of a connection. The defaults work with this machine's raftnode."""
 
     client: Callable[[DjangoState], NodeClient] = lambda django: SocketClient(
-        django.alias, pooled=True
+        django.alias, pooled=True, starter=starter_for(django.alias)
     )
     transaction: type[Transaction] = Transaction
     freshness: type[Freshness] = Freshness
@@ -70,7 +73,7 @@ class Replication:
         self.capture.forbid_changes()
         connection.guard_by(self.capture.guard)
         local, parts = (
-            LocalTransaction(connection, self.capture),
+            LocalTransaction(connection, self.capture, partial(_set_up, django.alias)),
             substitutes.get(django.alias, _USUAL_PARTS),
         )
         lock = WriteLock(
@@ -136,6 +139,12 @@ def replication_of(connection: Any) -> Replication:
     return replication
 
 
+def catch_up(alias: str) -> None:
+    """Before a connection reads, have a node that starts on demand mend what a crash has left."""
+    if alias not in substitutes and (starter := starter_for(alias)):
+        starter.start_after_crash()
+
+
 def check_installed(alias: str) -> None:
     """Refuse a database whose commands, checks and admin page would be missing.
 
@@ -146,6 +155,16 @@ def check_installed(alias: str) -> None:
             f"DATABASES[{alias!r}] has the engine {ENGINE!r}, but 'raftdjango' is not in "
             'INSTALLED_APPS. Add it: INSTALLED_APPS += ["rest_framework", "raftdjango"]'
         )
+
+
+def _set_up(alias: str) -> None:
+    """Start a raftnode for a new database if one may start, or say that the file needs adopting."""
+    if alias in substitutes:
+        return
+    if problem := not_adopted(database_path(alias)):
+        raise ClusterUnavailable(problem)
+    if starter := starter_for(alias):
+        starter.start()
 
 
 def _new_client(django: DjangoState) -> NodeClient:

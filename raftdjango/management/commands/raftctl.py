@@ -28,6 +28,7 @@ from raftdjango.management.formatting import format_number, format_size, format_
 from raftdjango.management.progress import ProgressLine
 from raftdjango.management.reject_text import format_stuck_entry
 from raftdjango.management.status_text import format_members, format_status
+from raftdjango.ops.adopt_in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.backup import back_up, check_not_diverged
 from raftdjango.ops.backup_storage import (
     check_name_unused,
@@ -265,13 +266,45 @@ class Command(BaseCommand):
             "application can run them again."
         )
 
-    def handle_adopt(self, alias: str, **options: Any) -> None:
-        """Restore a project's existing database into a new cluster, and say what to do next."""
-        self.handle_restore(alias, **options)
+    def handle_adopt(self, alias: str, *, file: str | None, **options: Any) -> None:
+        """Make a project's existing database the cluster's, and say what to do next."""
+        if file is None and options["storage"] is not None:
+            raise CommandError("--storage needs the name of a file.", returncode=UNREACHABLE)
+        if file is None:
+            aliases = [alias] if options["database"] else replicated_aliases()
+            self._adopt_in_place(aliases, json=options["json"])
+        elif options["storage"] is None and is_unadopted_own_file(alias, Path(file)):
+            self._adopt_in_place([alias], json=options["json"])
+        else:
+            self.handle_restore(alias, file=file, **options)
         if not options["json"]:
             self.stdout.write(
                 "Next, run the migrations that this database lacks, on any machine: manage.py "
                 "migrate."
+            )
+
+    def _adopt_in_place(self, aliases: list[str], *, json: bool) -> None:
+        progress, done = ProgressLine(self.stderr), []
+        for alias in filter(needs_adopting, aliases):
+            try:
+                database, original, old_log = adopt_in_place(
+                    alias, progress.step("Checking the file")
+                )
+            finally:
+                progress.end()
+            done.append({"database": str(database), "original": str(original)})
+            if not json:
+                self.stdout.write(f"{database} is adopted. The original is kept as {original}.")
+                if old_log is not None:
+                    self.stdout.write(
+                        f"An earlier log is in {old_log}. Delete it when all is well."
+                    )
+        if json:
+            self._write_json({"adopted": done})
+        elif not done:
+            files = ", ".join(str(database_path(alias)) for alias in aliases)
+            self.stdout.write(
+                f"There is nothing to adopt in {files}: it is empty, or adopted already."
             )
 
     def handle_verify(self, alias: str, *, json: bool, timeout: float, **options: Any) -> None:
@@ -442,18 +475,26 @@ def _add_verbs(verbs: _SubParsersAction[Any], common: ArgumentParser) -> None:
     )
     backup.add_argument("file", help="where to; - for standard output")
     backup.add_argument("--storage", metavar="ALIAS", help=STORAGE_HELP)
-    for verb, text, what in (
-        ("restore", "replace the database of all nodes by an ordinary SQLite file", "a backup"),
-        ("adopt", "begin a cluster with the database of a Django project", "its database"),
-    ):
-        replacing = verbs.add_parser(
-            verb,
-            parents=[common],
-            help=text,
-            description="Replaces the database of all nodes by an ordinary SQLite file, while the "
-            "cluster runs. Shows first what that changes, and asks if data would be lost.",
-        )
-        replacing.add_argument("file", help=what)
+    replaces = (
+        "Replaces the database of all nodes by an ordinary SQLite file, while the cluster runs. "
+        "Shows first what that changes, and asks if data would be lost."
+    )
+    restoring = verbs.add_parser(
+        "restore",
+        parents=[common],
+        help="replace the database of all nodes by an ordinary SQLite file",
+        description=replaces,
+    )
+    restoring.add_argument("file", help="a backup")
+    adopting = verbs.add_parser(
+        "adopt",
+        parents=[common],
+        help="begin a cluster with the database of a Django project",
+        description="Without a file: makes the ordinary database in DATABASES a replicated one, "
+        f"and keeps the original beside it. With a file: {replaces}",
+    )
+    adopting.add_argument("file", nargs="?", help="its database (default: the one in DATABASES)")
+    for replacing in (restoring, adopting):
         replacing.add_argument("--storage", metavar="ALIAS", help=STORAGE_HELP)
         replacing.add_argument("--yes", action="store_true", help="do not ask")
     verbs.add_parser(

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import gc
 import logging
-import signal
-import sys
-import time
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
 from django.core.checks import Tags
@@ -25,21 +20,6 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
 
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
-LOG_FORMAT = "%(asctime)s.%(msecs)03dZ %(levelname)-7s %(message)s"
-LOG_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S"
-SWITCH_INTERVAL_S = 0.000_5
-"""The longest time that a thread waits for the GIL while another thread computes.
-
-The event loop releases the GIL at every system call, many times per write. Measured on three busy
-nodes against Python's default of 5 ms, this takes a third off one client's latency and costs no
-throughput.
-"""
-
-
-class _UtcFormatter(logging.Formatter):
-    """Formats times in UTC, so that the logs of nodes in different time zones can be compared."""
-
-    converter = staticmethod(time.gmtime)
 
 
 class Command(BaseCommand):
@@ -84,7 +64,9 @@ class Command(BaseCommand):
             raise CommandError(f"This system is not supported: {NEEDS_UNIX}.")
         if observer and not join:
             raise CommandError("--observer works only together with --join.", returncode=2)
-        self._log_to_stdout(options["verbosity"])
+        from raftdjango.node.interpreter import log_to  # Windows cannot import it.
+
+        log_to(cast("TextIO", self.stdout), LOG_LEVELS[options["verbosity"]])
         aliases = _aliases(database)
         try:
             settings = get_settings()
@@ -98,17 +80,6 @@ class Command(BaseCommand):
     def _write_line(self, line: str) -> None:
         self.stdout.write(line)
         self.stdout.flush()
-
-    def _log_to_stdout(self, verbosity: int) -> None:
-        """Log to standard output, unless the project's `LOGGING` gives the logger a handler."""
-        logger = logging.getLogger("raftdjango")
-        if logger.handlers:
-            return
-        handler = logging.StreamHandler(cast("TextIO", self.stdout))
-        handler.setFormatter(_UtcFormatter(LOG_FORMAT, LOG_TIME_FORMAT))
-        logger.addHandler(handler)
-        logger.setLevel(LOG_LEVELS[verbosity])
-        logger.propagate = False
 
 
 def _aliases(requested: list[str] | None) -> list[str]:
@@ -136,43 +107,12 @@ def _run(
 ) -> str:
     """Run a node on a new event loop, and return why it failed, or an empty string."""
     # Imported late, because only a running node needs the server.
+    from raftdjango.node.interpreter import run_node
     from raftdjango.node.process import RaftNode
-    from raftdjango.node.resources import keep_temporary_files_in, raise_open_files_limit
     from raftdjango.wire.peer_pb2 import Join
 
     joining = Join(url=settings.url, observer=observer) if join else None
-
-    async def serve() -> str:
-        loop = asyncio.get_running_loop()
-        node = RaftNode(settings, databases, join=joining)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, node.request_stop)
-        await node.start(on_locked=lambda: keep_temporary_files_in(settings.data_dir))
-        _tune_interpreter()
-        await node.run(on_ready=lambda: write_line(f"raftnode {settings.node_id} ready"))
-        return node.failure
-
-    raise_open_files_limit()
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(serve())
-
-
-def _tune_interpreter() -> None:
-    """Keep other threads and the garbage collector from delaying the event loop.
-
-    A full collection stops every thread, and so the heartbeats. A large entry consists of hundreds
-    of thousands of objects, which would trigger one. Collections can be rare here: reference
-    counting frees nearly everything, and the objects made at start are frozen.
-    """
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(20_000, 50, 100)
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    try:
-        import uvloop
-    except ImportError:  # Fall back to asyncio's own loop.
-        return None
-    return uvloop.new_event_loop
+    return run_node(
+        lambda: RaftNode(settings, databases, join=joining),
+        on_ready=lambda: write_line(f"raftnode {settings.node_id} ready"),
+    )

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 import requests
 
+from raftdjango.client.on_demand_files import on_demand_port
 from raftdjango.node.bootstrap.decisions import configured_identity
 from raftdjango.node.data_dir import open_identity
 from raftdjango.node.transport.calls import (
@@ -57,6 +58,8 @@ class CopyClients:
         settings, certified_host = self._settings, None
         if name == settings.node_id:
             host, port = settings.listen_address
+            if free_port := on_demand_port(settings.data_dir):
+                host, port = "127.0.0.1", free_port
             host = LOOPBACK_FOR_WILDCARD.get(host, host)
             scheme = "https" if settings.speaks_tls else "http"
             addresses = [

@@ -1,0 +1,146 @@
+"""The raftnode that a worker starts for a project without `NODES`: see `client/starter.py`.
+
+Its users are the connections to its worker sockets. A process that has written keeps one open, in
+use or in its pool, and the system closes it however that process ends. The node ends when it has
+had no user for `LINGER_S`, or when another process claims `DATA_DIR`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import django
+from django.conf import settings as django_settings
+
+from raftdjango.client.on_demand_files import CLAIM, FileLock, Report, is_locked, write_report
+from raftdjango.client.starter import ORDER_VARIABLE
+from raftdjango.conf import Settings
+from raftdjango.entries import LEVEL
+from raftdjango.node.data_dir import DataDirLock, DataDirTaken
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.interpreter import log_to, run_node
+from raftdjango.node.process import RaftNode
+from raftdjango.node.sole_member import check_databases, check_logs
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+LINGER_S = 3.0
+"""This bridges the pause between two commands of a script, and a reload of `runserver`."""
+READY_S = 5.0
+"""After this long, workers stop waiting for a node that is not ready, and it tells them why."""
+WATCH_S = 0.1
+LISTEN = "127.0.0.1:0"
+"""Any free port will do, since there are no peers. So the node is in no other project's way."""
+
+logger = logging.getLogger("raftdjango.node")
+
+
+class OnDemandNode(RaftNode):
+    """The only member of a cluster, which runs for as long as it is used."""
+
+    def __init__(
+        self, settings: Settings, databases: Mapping[str, Path], running: FileLock
+    ) -> None:
+        super().__init__(replace(settings, listen=LISTEN), databases)
+        self._lock = DataDirLock(settings.data_dir, takes_over=False)
+        self._running = running
+        self._phase = "starting"
+
+    async def start(self, *, on_locked: Callable[[], None] = lambda: None) -> None:
+        """Start as any node does, unless the files belong to a cluster of several."""
+
+        def check_and_go_on() -> None:
+            check_logs(self.settings, self.databases)
+            on_locked()
+
+        check_databases(self.settings, self.databases)
+        await super().start(on_locked=check_and_go_on)
+        logger.info("It was started on demand, and listens on port %d.", self._http.address[1])
+        self._report("starting")
+
+    async def run(self, *, on_ready: Callable[[], None] = lambda: None) -> None:
+        """Serve until the node is no longer needed."""
+        tasks = [asyncio.ensure_future(each) for each in (self._announce(), self._watch())]
+        try:
+            await super().run(on_ready=on_ready)
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def stop(self) -> None:
+        """Stop, and have workers that come meanwhile wait for the end and start the next node."""
+        self._report("stopping")
+        await super().stop()
+
+    def _report(self, phase: str) -> None:
+        self._phase = phase
+        write_report(self._running, Report(phase, self._http.address[1], list(self.databases)))
+
+    async def _announce(self) -> None:
+        """Let the waiting workers go on once the node has caught up and reached its level."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(READY_S):
+                await asyncio.wait(self._first_ready.values())
+                while any(group.state.level < LEVEL for group in self.groups.values()):
+                    await asyncio.sleep(WATCH_S / 10)
+        if self._phase == "starting":
+            self._report("serving")
+
+    async def _watch(self) -> None:
+        loop, folder = asyncio.get_running_loop(), self.settings.data_dir
+        files = {path: _inode(path) for path in (folder / "lock", *self.databases.values())}
+        used_at = loop.time()
+        while True:
+            await asyncio.sleep(WATCH_S)
+            if gone := [path for path, inode in files.items() if _inode(path) != inode]:
+                # A clean stop would write to the files of the next node, which have the same names.
+                logger.warning("The raftnode ends, since %s was moved or deleted.", gone[0])
+                os._exit(1)
+            is_used = any(len(group.worker_socket) for group in self.groups.values())
+            if is_used or self._phase == "starting":
+                used_at = loop.time()
+            is_due = loop.time() - used_at > LINGER_S or is_locked(folder / CLAIM)
+            if is_due and not self._stop.is_set():
+                self.request_stop()
+
+
+def _inode(path: Path) -> int | None:
+    try:
+        return path.stat().st_ino
+    except OSError:
+        return None
+
+
+def main() -> None:
+    """Run the node that the environment describes, and leave in its report how it has ended."""
+    order = json.loads(os.environ.pop(ORDER_VARIABLE))
+    running = FileLock(order["descriptor"])
+    settings = Settings(**{**order["settings"], "data_dir": Path(order["settings"]["data_dir"])})
+    databases = {group: Path(path) for group, path in order["databases"].items()}
+    # The HTTP server needs Django's settings. Nobody can log in there without the project's users.
+    django_settings.configure(
+        INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
+        AUTHENTICATION_BACKENDS=["django.contrib.auth.backends.BaseBackend"],
+        USE_I18N=False,
+    )
+    django.setup()
+    log_to(sys.stderr, logging.INFO)
+    failure = ""
+    try:
+        if not is_locked(settings.data_dir / CLAIM):
+            failure = run_node(lambda: OnDemandNode(settings, databases, running))
+    except DataDirTaken as refusal:
+        logger.info("%s", refusal)  # A raftnode of an earlier release makes no claim.
+    except StartRefused as refusal:
+        logger.error("%s", failure := str(refusal))
+    write_report(running, Report("failed", failure=failure) if failure else Report())
+    running.release()

@@ -1,0 +1,71 @@
+"""Checks that this machine's files belong to a cluster of one, before a node starts without `NODES`.
+
+A member of a larger cluster must not run with settings that have lost its peers and its secret.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+
+from raftcore import Membership
+from raftcore.state.membership import MembershipHistory
+from raftdjango.client.local_database import connect_read_only
+from raftdjango.entries import MemberRole, member_name
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.healing.aside import is_lost
+from raftdjango.node.members.table import read_members
+from raftdjango.node.startup import open_log
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+    from pathlib import Path
+
+    from raftdjango.conf import Settings
+
+
+def check_databases(settings: Settings, databases: Mapping[str, Path]) -> None:
+    """Raise `StartRefused` if a database lists other members. This only reads."""
+    for database in databases.values():
+        # A file that is new or damaged names no members. Its log does, if it has one.
+        with suppress(sqlite3.Error, UnicodeDecodeError):
+            if not is_lost(database):
+                with closing(connect_read_only(database)) as connection:
+                    rows = read_members(connection)
+                ids = [row.node_id for row in rows if row.role is not MemberRole.EXPECTED]
+                _refuse_others(settings, database, ids)
+
+
+def check_logs(settings: Settings, groups: Iterable[str]) -> None:
+    """Raise `StartRefused` if a group's folder knows other members. Hold `DATA_DIR`'s lock."""
+    for folder in map(settings.group_dir, groups):
+        _refuse_others(settings, folder, _members_in_log(settings, folder) or _peers_met(folder))
+
+
+def _members_in_log(settings: Settings, folder: Path) -> frozenset[str]:
+    if not any(folder.glob("log/*.wal")):
+        return frozenset()
+    with closing(open_log(folder)) as log:
+        if not log.last_index:
+            return frozenset()
+        alone = Membership(voters=frozenset({settings.node_id}))
+        return MembershipHistory.of(log, alone).current.members
+
+
+def _peers_met(folder: Path) -> list[str]:
+    """Return the nodes with which this one was about to form a cluster."""
+    try:
+        return list(json.loads((folder / "peers.json").read_bytes())["seen"])
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return []  # Opening the group refuses a damaged file.
+
+
+def _refuse_others(settings: Settings, path: Path, ids: Iterable[str]) -> None:
+    if others := sorted({member_name(each) for each in ids} - {settings.node_id}):
+        raise StartRefused(
+            f"{path} belongs to a cluster with {', '.join(others)}, but this process is node "
+            f"{settings.node_id} and has no RAFTDJANGO['NODES']. Give it the cluster's settings, "
+            "and start the node with them: manage.py raftnode"
+        )

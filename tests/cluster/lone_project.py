@@ -1,0 +1,134 @@
+"""A project without `NODES`, as a script that calls `settings.configure()`.
+
+    python lone_project.py FOLDER COMMAND...    runs a management command
+    python lone_project.py FOLDER               evaluates each line of its input, and prints JSON
+
+It runs from a file and not as a module of the tests, as a user's script would.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import linecache
+import os
+import re
+import signal
+import sqlite3
+import sys
+from contextlib import closing
+from io import StringIO
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.management import call_command, execute_from_command_line
+from django.db import Error, connection, connections, transaction
+
+FOLDER = Path(sys.argv.pop(1))
+STEPS = {"_keep_original", "_start_new_cluster", "_replace_content"}
+TURNING_POINT = re.compile(r"copyfileobj|rename\(|sync_folder|backup\(|= WAL")
+"""The lines of those functions before and after which other files are on the disk."""
+
+
+def sql(statement: str, alias: str = "default") -> list[Any]:
+    with connections[alias].cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.fetchall()
+
+
+def create_table() -> None:
+    """Begin with a read inside a transaction, for which a new database has to be set up."""
+    with transaction.atomic():
+        sql("SELECT * FROM sqlite_master")
+    sql("CREATE TABLE IF NOT EXISTS note (id integer PRIMARY KEY AUTOINCREMENT, text text)")
+
+
+def write() -> None:
+    sql("INSERT INTO note (text) VALUES ('new')")
+
+
+def count() -> int:
+    return sql("SELECT count(*) FROM note")[0][0]
+
+
+def write_until(name: str) -> int:
+    """Write in and outside of transactions until this file exists. Return the number of rows."""
+    rows = 0
+    while not (FOLDER / name).exists():
+        write()
+        with transaction.atomic():
+            write()
+        rows += 2
+    return rows
+
+
+def manage(*arguments: str) -> str:
+    output = StringIO()
+    call_command(*arguments, stdout=output, stderr=output)
+    return output.getvalue()
+
+
+def adopt_and_die(point: int) -> int:
+    """Adopt in a child that is killed at this turning point. Return its exit code."""
+    points = itertools.count(1)
+
+    def trace(frame: FrameType, event: str, argument: object) -> Any:
+        line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+        if event == "line" and TURNING_POINT.search(line) and next(points) == point:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return trace if frame.f_code.co_name in STEPS else None
+
+    if not (child := os.fork()):
+        sys.settrace(trace)
+        try:
+            manage("raftctl", "adopt")
+            os._exit(0)
+        finally:
+            os._exit(1)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+def leave_in_wal() -> None:
+    """Commit a row to an ordinary database, and die before it has reached the file."""
+    if not (child := os.fork()):
+        with closing(sqlite3.connect(FOLDER / "db.sqlite3", isolation_level=None)) as plain:
+            plain.execute("PRAGMA journal_mode = WAL")
+            plain.execute("INSERT INTO note (text) VALUES ('late')")
+            os._exit(0)
+    os.waitpid(child, 0)
+
+
+def main() -> None:
+    settings.configure(
+        SECRET_KEY="lone",
+        INSTALLED_APPS=[
+            "django.contrib.auth",
+            "django.contrib.contenttypes",
+            "rest_framework",
+            "raftdjango",
+        ],
+        DATABASES={
+            alias: {"ENGINE": "raftdjango.backends.sqlite3", "NAME": FOLDER / name}
+            for alias, name in json.loads(os.environ["LONE_FILES"]).items()
+        },
+        RAFTDJANGO=json.loads(os.environ["LONE_SETTINGS"]),
+    )
+    if sys.argv[1:]:
+        execute_from_command_line()
+        return
+    django.setup()
+    import raftdjango.management.commands.raftctl  # noqa: F401 - once for all forked children
+
+    for line in sys.stdin:
+        try:
+            answer = eval(line, {**globals(), "connection": connection})
+        except (Error, django.core.management.CommandError) as error:
+            answer = f"{type(error).__name__}: {error}"
+        print(json.dumps(answer), flush=True)  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()

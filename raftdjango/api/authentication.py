@@ -59,6 +59,8 @@ def find_group(request: HttpRequest, name: str) -> ServedGroup:
         # Only what is wrong: what it waits for would quote this answer of other damaged nodes.
         detail = f"It is being healed, since {standby.repair.need.why}."
         raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
+    if node.why_starting():
+        raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "starting", "It is joining a cluster.")
     raise unknown_group(name, list(node.groups))
 
 

@@ -34,6 +34,7 @@ from raftdjango.node.http.served import REQUEST_KEY, Switching
 from raftdjango.node.members.versions import versions
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.transport.calls import CONTENT_TYPE, NO_STREAM, PROTOCOL
+from raftdjango.node.transport.inquiries import PROCESS_HEADER
 from raftdjango.node.transport.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.wire.peer_pb2 import Batch, Join
 
@@ -100,9 +101,10 @@ class EndpointView(APIView):
         """Return the status of each group of this node."""
         node = self.server.node
         status: dict[str, dict[str, Any]] = self.server.on_loop(
-            lambda: {
-                name: each.status() for name, each in [*node.groups.items(), *node.standbys.items()]
-            }
+            lambda: (
+                {name: group.status() for name, group in node.groups.items()}
+                | {name: standby.status() for name, standby in node.standbys.items()}
+            )
         )
         return status
 
@@ -292,7 +294,7 @@ class LiveView(HealthView):
 
     def get(self, request: Request) -> Response:
         """Always respond with 200, because any response shows that the process is running."""
-        return Response({"status": "ok"})
+        return Response({"status": "ok"}, headers={PROCESS_HEADER: self.server.node.process_id})
 
 
 class ReadyView(HealthView):
@@ -303,12 +305,15 @@ class ReadyView(HealthView):
 
     def get(self, request: Request) -> Response:
         """Respond with 200 and perhaps a warning, or with 503 and the reason."""
+        if why := self.server.node.why_starting():
+            return Response(error_body("not_ready", why), status=503)
         groups = self.status_by_group()
         for name, status in groups.items():
             if not status.get(self.condition):
                 detail = f"Group {name!r}: {status.get('not_ready_reason') or 'not ready'}"
                 return Response(error_body("not_ready", detail, status.get("leader")), status=503)
-        warnings = [status["disk_low"] for status in groups.values() if status.get("disk_low")]
+        keys = "other_cluster", "disk_low"
+        warnings = [status[key] for key in keys for status in groups.values() if status.get(key)]
         return Response({"status": "ok", **({"warning": warnings[0]} if warnings else {})})
 
 

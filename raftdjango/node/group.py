@@ -20,6 +20,7 @@ from raftcore.types import Role
 from raftdjango.applier import Gate
 from raftdjango.entries import member_name
 from raftdjango.node.bootstrap.driver import BootstrapDriver
+from raftdjango.node.bootstrap.other_clusters import OtherClusters
 from raftdjango.node.healing.watch import DamageWatch
 from raftdjango.node.health.faults import FaultHandler
 from raftdjango.node.health.long_entry import LongEntry
@@ -49,6 +50,7 @@ from raftdjango.node.state import GroupState
 from raftdjango.node.stuck.crashes import CrashCounter
 from raftdjango.node.stuck.record import RejectionRecord
 from raftdjango.node.stuck.rejection import Rejection
+from raftdjango.node.transport.inquiries import look_for
 from raftdjango.node.verify.compare import Verifier
 from raftdjango.node.worker_socket.server import WorkerSocket
 from raftdjango.node.worker_socket.sessions import WorkerSession
@@ -211,6 +213,14 @@ class Group:
         self.bootstrap.load(
             opened.state.cluster_id or b"", opened.members, opened.store, state.applied_index
         )
+        self._other_clusters = OtherClusters(
+            state,
+            self.roster,
+            url=opened.settings.url,
+            has_tables=lambda: opened.applier.state.schema_version > 0,
+            is_admitted=lambda name: self.transport.is_admitted(name),
+            exchange=lambda *arguments: self.transport.exchange(*arguments),
+        )
         self._leader_facts = LeaderFacts()
         self._levels = Levels(state, self.proposals)
         self.membership = MembershipChanges(
@@ -219,6 +229,7 @@ class Group:
             self.proposals,
             self._leader_facts,
             send=self._send,
+            look_for=partial(look_for, ca_file=opened.settings.ca_file),
             url=opened.settings.url,
             silent_ms=2 * opened.settings.election_timeout_ms,
         )
@@ -321,7 +332,7 @@ class Group:
             self.uploads,
             self.verifier,
             self.snapshots,
-            partial(self._loop.call_soon_threadsafe, self.rejection.reject),
+            lambda entry: self._loop.call_soon_threadsafe(self.rejection.reject, entry),
         )
         inbox = PeerInbox(
             state,
@@ -331,6 +342,7 @@ class Group:
             on_facts=self._facts.receive,
             on_stuck=self.rejection.on_report,
             on_not_member=self._on_not_member,
+            on_cluster_facts=self._other_clusters.answer,
         )
         self.transport: PeerTransport = transport(inbox)
         session = partial(
@@ -365,6 +377,7 @@ class Group:
         self.raft_loop.start()
         self.verifier.start()
         self.damage.start()
+        self._other_clusters.tick()
         self._check_free_space()
         self._tick()
 
@@ -531,6 +544,7 @@ class Group:
             self.membership.lead(status)
             self.raft_loop.touch()
         self.membership.announce_address()
+        self._other_clusters.tick()
         if self.roster.is_left_out:
             # A machine that waits to replace a removed member gets the messages for that member,
             # so it must not believe its core that it was removed itself.

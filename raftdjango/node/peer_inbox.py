@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING
 
 from raftcore.messages import AppendEntries, Message
 from raftdjango.node.transport.interface import Forward
-from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts, StuckEntry
+from raftdjango.wire.peer_pb2 import (
+    ClusterFacts,
+    ForwardAnswer,
+    LockMessage,
+    MemberFacts,
+    StuckEntry,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -31,6 +37,7 @@ class PeerInbox:
         on_facts: Callable[[str, MemberFacts], None],
         on_stuck: Callable[[str, StuckEntry], None],
         on_not_member: Callable[[int], None],
+        on_cluster_facts: Callable[[ClusterFacts], ClusterFacts],
     ) -> None:
         self._state = state
         self._raft_loop = raft_loop
@@ -41,6 +48,7 @@ class PeerInbox:
         self._on_facts = on_facts
         self._on_stuck = on_stuck
         self._on_not_member = on_not_member
+        self._on_cluster_facts = on_cluster_facts
 
     def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
         """Handle the items that a peer has sent, in their order."""
@@ -83,6 +91,10 @@ class PeerInbox:
     def on_no_member(self, applied_index: int) -> None:
         """Report that a peer, as of this applied index, does not count this node as a member."""
         self._on_not_member(applied_index)
+
+    def on_cluster_facts(self, theirs: ClusterFacts) -> ClusterFacts:
+        """Answer what a node says of its cluster with the facts of this one."""
+        return self._on_cluster_facts(theirs)
 
     def _on_forward(self, sender: str, item: Forward) -> None:
         self._raft_loop.hurry(sender)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sqlite3
 from contextlib import suppress
 from functools import partial
@@ -55,11 +56,18 @@ class RaftNode:
     ) -> None:
         """`databases` maps the name of each group to its database file.
 
-        With `join`, the node asks to be let into each group of which it is not a member yet.
+        With `join`, the node forms no cluster: it asks to be let into each group of which it is not
+        a member yet. Without, it asks only once a peer has said that a cluster exists.
         """
         self.settings = settings
         self.databases = dict(databases)
+        self.process_id = os.urandom(16).hex()
+        """What tells the members whether it is this raftnode that answers at an address."""
         self._join = join
+        if join is not None:
+            join.process = self.process_id
+        self._joining: SnapshotReceiver | None = None
+        """The last request to join, until the groups run."""
         self.groups: dict[str, Group] = {}
         self.standbys: dict[str, Standby] = {}
         """What answers for each group that is missing from `groups`, because it is being healed."""
@@ -90,9 +98,11 @@ class RaftNode:
                     opened.append(await self._open(name, database))
                 except NeedsCopy as need:
                     self._add_standby(name, need)
-                else:
-                    self._add(opened[-1])
-            await self._http.start()
+            if self._joining is None:
+                await self._http.start()
+            for each in opened:
+                self._add(each)
+            self._joining = None
             for group in list(self.groups.values()):
                 await group.start()
         except BaseException as error:
@@ -109,6 +119,11 @@ class RaftNode:
             ", ".join(sorted(self.databases)),
             self.settings.data_dir,
         )
+
+    def why_starting(self) -> str:
+        """Return what the node waits for before its groups run, or "" once they do."""
+        joining = self._joining
+        return "" if joining is None else f"It asks to join the cluster{joining.waits_for()}"
 
     async def run(self, *, on_ready: Callable[[], None] = lambda: None) -> None:
         """Serve until asked to stop, then stop. Call `on_ready` once every group has been ready."""
@@ -163,11 +178,16 @@ class RaftNode:
             if incomplete.index_min or len(self.settings.nodes) == 1:
                 raise
         snapshot = SnapshotReceiver(self.settings, name, database, join=self._join)
-        if not await self._fetch(snapshot):
+        is_listening, self._joining = self._joining is not None, snapshot
+        if not is_listening:
+            # The members look for this process at the address of the member whose name it has.
+            await self._http.start()
+        if await self._fetch(snapshot):
+            await self._install(snapshot.install, database)
+        elif not snapshot.is_first_member:
             raise StartRefused(
                 "The raftnode was told to stop before it had a copy of the database."
             )
-        await self._install(snapshot.install, database)
         return open_group(self.settings, name, database)
 
     async def _fetch(self, snapshot: SnapshotReceiver) -> bool:
@@ -213,7 +233,7 @@ class RaftNode:
         """Close a running group and open it again. `index_min` says which database it gets:
 
         * None: the same one, for example after a full disk.
-        * 0: this node is in no cluster. If the others expect it, it joins and fetches a snapshot.
+        * 0: this node is in no cluster. If the others let it in, it fetches a snapshot.
         * Otherwise: another member's snapshot as of this index or later.
         """
         old = self.groups[name]
@@ -225,6 +245,7 @@ class RaftNode:
             with suppress(LogLost):
                 snapshot = self._make_receiver(old, index_min)
                 if not await self._fetch(snapshot):
+                    self._note_join_refusal(old, snapshot.waits_for())
                     return
         elif not all([await asyncio.to_thread(is_writable, each) for each in old.faults.folders]):
             return
@@ -241,13 +262,21 @@ class RaftNode:
         if snapshot is not None and snapshot.is_too_old:
             asyncio.get_running_loop().call_soon(self.groups[name].verifier.resync)
 
+    def _note_join_refusal(self, group: Group, why: str) -> None:
+        state = group.state
+        if group.roster.is_left_out and why != state.join_refusal and not self._stop.is_set():
+            state.join_refusal = why
+            logger.warning("Group %s: %s%s.", state.name, group.roster.left_out, why)
+
     def _make_receiver(self, old: Group, index_min: int) -> SnapshotReceiver:
+        # Members of earlier releases know only `if_expected`. They would give any name away.
+        join = Join(url=self.settings.url, process=self.process_id, if_expected=True, is_empty=True)
         snapshot = SnapshotReceiver(
             self.settings,
             old.state.name,
             old.opened.database,
             index_min=index_min,
-            join=None if index_min else Join(url=self.settings.url, if_expected=True),
+            join=None if index_min else join,
             members=old.roster.members.values(),
         )
         old.state.copy_waits_for = snapshot.waits_for
@@ -323,6 +352,7 @@ class RaftNode:
             group.rejection.continue_from(old.rejection)
         group.readiness.first_ready = self._first_ready[opened.name]
         group.state.is_from_copy = is_from_copy
+        group.state.wants_to_join = self._join is not None
         group.state.healed = self._histories[opened.name].last
         return group
 

@@ -7,7 +7,6 @@ transaction, and builds the new log's folder completely before it moves that int
 
 from __future__ import annotations
 
-import os
 import shutil
 import sqlite3
 from contextlib import closing, contextmanager
@@ -24,6 +23,7 @@ from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import member_name
+from raftdjango.node.bootstrap.precedence import recovered_id
 from raftdjango.node.data_dir import (
     DataDirLock,
     Identity,
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 PROBE_TIMEOUT_S = 2.0
 BUSY_TIMEOUT_S = 10.0
 """How long to wait for a worker that holds SQLite's write lock on the database file."""
-CLUSTER_ID_BYTES = 16
 
 
 class SurvivingState(NamedTuple):
@@ -253,13 +252,12 @@ def _start_new_cluster(settings: Settings, group: str, database: Path) -> Path |
     group_dir = settings.group_dir(group)
     new_dir = group_dir.with_name(f"{group}.new")
     shutil.rmtree(new_dir, ignore_errors=True)
-    identity = with_cluster(
-        open_identity(new_dir, group=group, node_id=settings.node_id), os.urandom(CLUSTER_ID_BYTES)
-    )
-    write_identity(new_dir, identity)
+    identity = open_identity(new_dir, group=group, node_id=settings.node_id)
     with closing(open_database(database, timeout_s=BUSY_TIMEOUT_S)) as live:
         state = read_state(live)
         assert state is not None
+        identity = with_cluster(identity, recovered_id(state.cluster_id or b""))
+        write_identity(new_dir, identity)
         with closing(_open_log(new_dir / "log")) as log:
             members = Membership(voters=frozenset({settings.node_id}))
             base = SnapshotMeta(state.applied_index, state.applied_term, state.time_ms, members)

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Batch(_message.Message):
-    __slots__ = ("raft", "forwards", "answers", "fragment", "bootstrap_nodes", "facts", "payload_lengths", "newer_raft", "locks", "copy", "join", "identity", "members", "stuck")
+    __slots__ = ("raft", "forwards", "answers", "fragment", "bootstrap_nodes", "facts", "payload_lengths", "newer_raft", "locks", "copy", "join", "identity", "members", "stuck", "cluster")
     RAFT_FIELD_NUMBER: _ClassVar[int]
     FORWARDS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_FIELD_NUMBER: _ClassVar[int]
@@ -23,6 +23,7 @@ class Batch(_message.Message):
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     STUCK_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
     raft: _containers.RepeatedScalarFieldContainer[bytes]
     forwards: _containers.RepeatedCompositeFieldContainer[Forward]
     answers: _containers.RepeatedCompositeFieldContainer[ForwardAnswer]
@@ -37,7 +38,28 @@ class Batch(_message.Message):
     identity: NodeIdentity
     members: Members
     stuck: _containers.RepeatedCompositeFieldContainer[StuckEntry]
-    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., stuck: _Optional[_Iterable[_Union[StuckEntry, _Mapping]]] = ...) -> None: ...
+    cluster: ClusterFacts
+    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., stuck: _Optional[_Iterable[_Union[StuckEntry, _Mapping]]] = ..., cluster: _Optional[_Union[ClusterFacts, _Mapping]] = ...) -> None: ...
+
+class ClusterFacts(_message.Message):
+    __slots__ = ("id", "url", "names", "applied_index", "has_tables", "wants_to_join", "has_leader", "yields_to")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    HAS_TABLES_FIELD_NUMBER: _ClassVar[int]
+    WANTS_TO_JOIN_FIELD_NUMBER: _ClassVar[int]
+    HAS_LEADER_FIELD_NUMBER: _ClassVar[int]
+    YIELDS_TO_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    url: str
+    names: _containers.RepeatedScalarFieldContainer[str]
+    applied_index: int
+    has_tables: bool
+    wants_to_join: bool
+    has_leader: bool
+    yields_to: ClusterFacts
+    def __init__(self, id: _Optional[bytes] = ..., url: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ..., has_tables: bool = ..., wants_to_join: bool = ..., has_leader: bool = ..., yields_to: _Optional[_Union[ClusterFacts, _Mapping]] = ...) -> None: ...
 
 class Members(_message.Message):
     __slots__ = ("index", "rows")
@@ -269,7 +291,7 @@ class MemberFact(_message.Message):
     def __init__(self, id: _Optional[str] = ..., match_index: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., copy_from: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("url", "observer", "if_expected", "index", "versions", "level", "replaces")
+    __slots__ = ("url", "observer", "if_expected", "index", "versions", "level", "replaces", "process", "is_empty")
     class VersionsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -284,6 +306,8 @@ class Join(_message.Message):
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    IS_EMPTY_FIELD_NUMBER: _ClassVar[int]
     url: str
     observer: bool
     if_expected: bool
@@ -291,7 +315,9 @@ class Join(_message.Message):
     versions: _containers.ScalarMap[str, str]
     level: int
     replaces: bytes
-    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., if_expected: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., level: _Optional[int] = ..., replaces: _Optional[bytes] = ...) -> None: ...
+    process: str
+    is_empty: bool
+    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., if_expected: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., level: _Optional[int] = ..., replaces: _Optional[bytes] = ..., process: _Optional[str] = ..., is_empty: bool = ...) -> None: ...
 
 class Fragment(_message.Message):
     __slots__ = ("digest", "offset", "size", "data", "received")

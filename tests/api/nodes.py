@@ -67,6 +67,10 @@ class Node:
     server: HttpServer = None  # type: ignore[assignment]
     roster: Roster = None  # type: ignore[assignment]
     standbys: dict[str, Standby] = field(default_factory=dict)
+    process_id: str = "process"
+
+    def why_starting(self) -> str:
+        return ""
 
     @property
     def group(self) -> Group:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.wire.peer_pb2 import Join
 from tests.api.machines import GROUP, Machines, on_machines
+from tests.harness import free_ports
 from tests.waiting import await_until
 
 if TYPE_CHECKING:
@@ -38,6 +40,15 @@ def test_a_late_third_node(tmp_path: Path) -> None:
     on_machines(tmp_path, scenario)
 
 
+def test_a_first_member_may_be_started_with_join(tmp_path: Path) -> None:
+    async def scenario(machines: Machines) -> None:
+        await machines.start("n1", "n2")
+        await machines.start("n3", join=Join(url=machines.urls["n3"]))
+        await await_until(lambda: machines.formed() and machines.bound(), "the bootstrap")
+
+    on_machines(tmp_path, scenario)
+
+
 def test_differing_lists(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(machines: Machines) -> None:
         await machines.start("n1", "n2")
@@ -45,6 +56,7 @@ def test_differing_lists(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> No
         await machines.start("n3", nodes=other)
         await await_until(lambda: machines.ids()["n1"] and machines.ids()["n2"], "two cluster ids")
         await await_until(lambda: "Make them equal on every node" in caplog.text, "the log message")
+        await await_until(lambda: "is one of the first members" in caplog.text, "the remedy")
         assert not machines.ids()["n3"]
 
     on_machines(tmp_path, scenario)
@@ -67,12 +79,12 @@ def test_a_changed_list_changes_no_member_once_there_is_an_id(
     assert "n9: http://127.0.0.1:9" in caplog.text
 
 
-def test_a_wiped_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_wiped_node_at_another_address(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(machines: Machines) -> None:
         await machines.start("n1", "n2", "n3")
         await await_until(lambda: machines.formed() and machines.bound(), "the bootstrap")
         await machines.wipe("n3")
-        await machines.start("n3")
+        await machines.start("n3", listen=f"127.0.0.1:{free_ports(1)[0]}")
         await await_until(lambda: "manage.py raftctl replace" in caplog.text, "the log message")
         assert not machines.ids()["n3"]
         # A restart of the others changes nothing, because the log binds the incarnation.

@@ -92,7 +92,7 @@ def test_a_formed_node_and_a_new_one_with_another_list_refuse_each_other() -> No
     n1, n2 = formed("n1"), node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
     assert refusal(n1, n2).code == "different_nodes"
     assert refusal(n2, n1).code == "different_nodes"
-    assert "raftctl replace n2" in refusal(n2, n1).detail, "the cluster may have grown since"
+    assert "asks to be let in" in refusal(n2, n1).detail, "the cluster may have grown since"
 
 
 def test_who_is_a_member_is_not_said_by_nodes_once_there_is_an_id(
@@ -136,7 +136,7 @@ def test_a_successor_is_told_to_wait_and_not_to_change_anything() -> None:
 def test_a_stranger() -> None:
     host, guest = formed("n1"), formed("n4", nodes={**URLS, "n4": "u"})
     assert refusal(host, guest).code == "not_a_member"
-    assert "raftctl add n4" in refusal(host, guest).detail
+    assert "asks to join by itself" in refusal(host, guest).detail
     expected = MemberRow("n4@", "u", role=MemberRole.EXPECTED)
     host.set_members([*host.rows.values(), expected])
     assert refusal(host, guest).code == "not_a_member"

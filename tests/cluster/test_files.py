@@ -235,8 +235,6 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
     assert answered.returncode == 1
     assert "so it is not gone" in answered.stderr
     cluster.kill(*gone)
-    for name in gone:
-        cluster.lose_disk(name)
     asked = cluster.manage(left, "raftctl", "recover")
     assert asked.returncode == 1
     assert f"which do not answer: {', '.join(gone)}" in asked.stdout
@@ -248,7 +246,20 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
     cluster.start(left)
     worker = cluster.worker(left)
     worker.call("create_item", "left-alone")
-    cluster.start(*gone, options=["--join"])
+    # The former members return, and are a majority of their cluster, which has missed that write.
+    cluster.start(*gone)
+    for name in gone:
+        wait_until(
+            lambda name=name: (
+                "since raftctl recover" in cluster.status(name).get("not_ready_reason", "")
+            ),
+            f"{name} to yield",
+        )
+    assert cluster.status(left)["ready"]
+    cluster.kill(*gone)
+    for name in gone:
+        cluster.lose_disk(name)
+    cluster.start(*gone)
     cluster.leader()
     cluster.worker(gone[0]).call("create_item", "left-together")
     assert set(worker.call("items", "left")) == {"left-before", "left-alone", "left-together"}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raftdjango.ops.status import Health, member_statuses
 from tests.cluster.writers import Writers, assert_there_once
-from tests.harness import Cluster
+from tests.harness import Cluster, free_ports
 from tests.waiting import TIMEOUT_S, wait_until
 
 
@@ -59,7 +59,8 @@ def test_a_lost_machine_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     cluster.kill("n2")
     shutil.rmtree(tmp_path / "n2")
     (tmp_path / "n2").mkdir()
-    # As a supervisor would, with the same command as ever.
+    # The new machine has another address, so only the operator knows that it is the successor.
+    cluster.nodes_setting["n2"] = cluster.urls | {"n2": f"http://127.0.0.1:{free_ports(1)[0]}"}
     cluster.start("n2")
     wait_until(lambda: "raftctl replace n2" in cluster.log_of("n2"), "n2 to say what to do")
 

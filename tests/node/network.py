@@ -94,6 +94,9 @@ class MemoryTransport:
     def faults(self) -> dict[str, str]:
         return {}
 
+    def is_admitted(self, name: str) -> bool:
+        return True
+
     def _deliver(self, to: str) -> None:
         items = self._queued.pop(to)
         peer = self._network.transports.get((self._group, to))

@@ -68,6 +68,11 @@ async def join(machines: Machines, name: str, *, observer: bool = False) -> None
     await machines.start(name, join=join)
 
 
+async def start_elsewhere(machines: Machines, name: str) -> None:
+    """Start a machine that has a member's name and another address."""
+    await machines.start(name, nodes=machines.urls | free_urls(name))
+
+
 async def change(machines: Machines, name: str, body: Body) -> None:
     """Have an entry applied, by way of one node."""
     settled: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -407,13 +412,13 @@ def test_a_machine_that_was_removed_while_it_was_away(tmp_path: Path, lost: str)
 
 
 def test_the_end_of_a_former_member_is_not_its_successor_s(tmp_path: Path) -> None:
-    """Both have one name and one address, and the successor waits there when the former one is removed."""
+    """Both have one name, and the successor waits already when the former one is removed."""
 
     async def scenario(machines: Machines) -> None:
         await formed(machines, "n1", "n2", "n3")
         await until(machines.bound)
         await machines.wipe("n3")
-        await machines.start("n3")
+        await start_elsewhere(machines, "n3")
         await until(lambda: "raftctl replace n3" in status(machines, "n3")["not_ready_reason"])
         group = machines.nodes["n3"].groups[GROUP]
         group.state.core.receive(Removed(group.state.term, "n1"), monotonic_ms())
@@ -475,15 +480,21 @@ def test_all_machines_move_at_once(tmp_path: Path) -> None:
     on_machines(tmp_path, scenario)
 
 
-def test_a_machine_that_is_expected_joins_by_itself(tmp_path: Path) -> None:
-    """It was started as the first nodes were, without a word of joining."""
+def test_an_empty_machine_joins_by_itself_unless_it_was_removed(tmp_path: Path) -> None:
+    """It is started as the first nodes were, without a word of joining."""
 
     async def scenario(machines: Machines) -> None:
         await formed(machines, "n1", "n2")
         await machines.start("n3")
-        await until(lambda: "raftctl add n3" in status(machines, "n3")["not_ready_reason"])
-        await change(machines, "n1", ChangeMember("n3@", role=MemberRole.EXPECTED))
         await until(lambda: voters(machines, "n1") == {"n1", "n2", "n3"})
+        member = machines.nodes["n3"].groups[GROUP].state.node_id
+        await change(machines, "n1", ChangeMember(member, role=MemberRole.LEAVING))
+        await until(lambda: len(members_of(machines, "n1")) == 2)
+        await machines.wipe("n3")
+        await machines.start("n3")
+        await until(lambda: "n3 was removed" in status(machines, "n3")["not_ready_reason"])
+        assert len(members_of(machines, "n1")) == 2
+        await change(machines, "n1", ChangeMember("n3@", role=MemberRole.EXPECTED))
         await until(lambda: status(machines, "n3")["ready"])
 
     on_machines(tmp_path, scenario)
@@ -494,7 +505,12 @@ def test_an_observer_has_the_data_and_no_vote(tmp_path: Path) -> None:
         await formed(machines, "n1", "n2")
         await join(machines, "n3", observer=True)
         await until(lambda: status(machines, "n3")["ready"])
-        await asyncio.sleep(2)
+        # Its successor is an observer, too, although no option says so.
+        await machines.wipe("n3")
+        await machines.start("n3")
+        await until(lambda: status(machines, "n3")["ready"])
+        await until(lambda: len(members_of(machines, "n1")) == 3)
+        assert members_of(machines, "n1")[2][2] == MemberRole.OBSERVER
         assert voters(machines, "n1") == {"n1", "n2"}
         member = machines.nodes["n3"].groups[GROUP].state.node_id
         await change(machines, "n2", ChangeMember(member, role=MemberRole.VOTER))
@@ -621,7 +637,7 @@ def test_a_machine_that_waits_to_be_let_in_says_so_once(
     async def scenario(machines: Machines) -> None:
         await formed(machines, "n1", "n2", "n3")
         await machines.wipe("n3")
-        await machines.start("n3")
+        await start_elsewhere(machines, "n3")
         group = machines.nodes["n3"].groups[GROUP]
         await until(lambda: group.roster.is_left_out)
         await until(lambda: "manage.py raftctl replace n3" in caplog.text)

@@ -67,6 +67,8 @@ class Machine:
             auto_resync=True,
         )
         self.joins = joins
+        self.is_stray = False
+        """Whether it is outside the cluster, so that its log and its leader are not compared."""
         self.disk = Disk(self, self.rng)
         self.process: Process | None = None
         self.node: RaftNode | None = None

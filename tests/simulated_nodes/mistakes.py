@@ -61,6 +61,18 @@ MISTAKES = (
         "pass",
     ),
     Mistake(
+        "a silent member's name goes to whoever claims it",
+        NODE + "members/changes.py",
+        "self._look_for(former.url, request.process, decide)",
+        "decide()",
+    ),
+    Mistake(
+        "a cluster of one serves before it has met the others",
+        NODE + "bootstrap/other_clusters.py",
+        "is_alone = bool(state.cluster_id) and len(roster.members) == 1",
+        "is_alone = False",
+    ),
+    Mistake(
         "the log does not go on from the copy",
         NODE + "snapshots/receive.py",
         "            align(log, self._meta)",

@@ -202,7 +202,7 @@ class BlockingCalls:
             answers.append(batch)
             ended.set()
 
-        serve = {"copy": _give_copy, "members": _let_in}[what]
+        serve = {"copy": _give_copy, "members": _let_in, "messages": _answer_facts}[what]
         machine.process.run(serve, group, identity, Batch.FromString(piece), answer)
         ended.wait(JOIN_S)
         if not answers or network.loses(machine.name, me.name):
@@ -217,7 +217,24 @@ class BlockingCalls:
             [],
             batch.copy if batch.HasField("copy") else None,
             batch.join if batch.HasField("join") else None,
+            batch.cluster if batch.HasField("cluster") else None,
         )
+
+
+def why_not_at(url: str, process: str, ca_file: str) -> str:
+    """In place of a request to `health/live`."""
+    network, me = the_loop().network, PROCESS.get().machine
+    sleep(network.delay_s())
+    machine = network.machines.get(url)
+    if machine is None or not machine.is_up or network.loses(me.name, machine.name):
+        return "not reachable"
+    is_there = machine.node is not None and machine.node.process_id == process
+    sleep(network.delay_s())
+    return "" if is_there else "another process answers there"
+
+
+def _answer_facts(group, sender, batch, answer) -> None:
+    answer(group.transport.receive(sender, batch))
 
 
 def _give_copy(group, sender, batch, answer) -> None:

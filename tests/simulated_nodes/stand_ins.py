@@ -22,11 +22,11 @@ from raftdjango.client import socket as client_socket
 from raftdjango.node import group, process, startup
 from raftdjango.node.healing import marks, standby
 from raftdjango.node.snapshots import receive
-from raftdjango.node.transport import copy_client, transport
+from raftdjango.node.transport import copy_client, inquiries, transport
 from tests.node.network import NoHttpServer
 from tests.simulated_nodes import clockwork
 from tests.simulated_nodes.clockwork import PROCESS, the_loop
-from tests.simulated_nodes.network import BlockingCalls, SimulatedLink
+from tests.simulated_nodes.network import BlockingCalls, SimulatedLink, why_not_at
 from tests.simulated_nodes.worker_socket import SimulatedStream, SimulatedWorkerSocket
 
 EPOCH_S = 1_700_000_000.0
@@ -129,6 +129,8 @@ def installed(rng: random.Random):
     put(transport, "PeerLink", SimulatedLink)
     put(receive, "PostClient", BlockingCalls)
     put(copy_client, "PostClient", BlockingCalls)
+    put(inquiries, "PostClient", BlockingCalls)
+    put(inquiries, "_why_not_at", why_not_at)
     put(startup, "WriteAheadLog", SimpleNamespace(open=_open_log))
     put(marks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
     try:

@@ -30,8 +30,8 @@ from raftdjango.node import group as group_module
 from raftdjango.node.raft import applier_runner, compaction, log_writer
 from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.write_lock.leader import SILENCE_S
-from tests.simulated_nodes import damage, files, slow_entries, stuck_entries
-from tests.simulated_nodes.clockwork import Event, Loop, Thread, Violation, sleep
+from tests.simulated_nodes import damage, files, slow_entries, strays, stuck_entries
+from tests.simulated_nodes.clockwork import PROCESS, Event, Loop, Thread, Violation, sleep
 from tests.simulated_nodes.machine import COMPARE_S, Machine
 from tests.simulated_nodes.network import Network
 from tests.simulated_nodes.stand_ins import installed
@@ -111,6 +111,13 @@ class World:
             self.is_gentle or self.has_slow_entries
         )
         self.has_damage = seed % 3 == 1 and not self.is_gentle
+        self.has_strays = (
+            seed % 5 == 4 and self.plan.nodes > 1 and not (self.is_gentle or self.has_stuck_entries)
+        )
+        if self.has_strays:
+            # The name of a member that has left is free for anyone.
+            kept = [fault for fault in self.faults if fault is not World._remove_a_machine]
+            self.faults = [*kept, World._kill]
         self.is_damaged = False
         """Whether a machine has yet to heal."""
         self.promises = None
@@ -177,6 +184,8 @@ class World:
                 threads.append(Thread(target=self._propose_stuck_entries))
             if self.has_damage:
                 threads.append(Thread(target=self._damage_files))
+            if self.has_strays:
+                threads.append(Thread(target=self._start_strays))
             self._started = threads
             self._in_a_thread(self._disturb, plan.duration_s + 60)
             self._in_a_thread(self._calm_down, 2 * CALM_S)
@@ -244,6 +253,10 @@ class World:
 
     def _damage_files(self) -> None:
         damage.amid_faults(self)
+        self.ended += 1
+
+    def _start_strays(self) -> None:
+        strays.amid_faults(self)
         self.ended += 1
 
     # -- faults
@@ -349,6 +362,9 @@ class World:
 
     def on_end(self, machine: Machine, why: str) -> None:
         """A raftnode has ended by itself or in good order; its supervisor starts it again."""
+        if machine.is_stray:
+            self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
+            return
         if machine not in self.machines and "was removed" in why:
             return  # An earlier fault has started it once more.
         if machine.name in self.leaving and "was removed" in why:
@@ -494,7 +510,8 @@ def _watching(watch, name: str):
     method = getattr(group_module.Group, name)
 
     def called(self, argument) -> None:
-        watch(self, argument)
+        if not PROCESS.get().machine.is_stray:
+            watch(self, argument)
         method(self, argument)
 
     return called

@@ -11,8 +11,8 @@ applied that entry. Three accidents must be impossible:
   member with a log entry.
 * Wiped nodes form a second cluster beside the first. So a node that has an id does not vote for a
   node that has none, and a node that has heard of an id from a member no longer tries to form a
-  cluster. (If a majority is wiped at once and no survivor is reachable, it cannot know. The
-  survivors will refuse these nodes.)
+  cluster. (If a majority is wiped at once and no survivor is reachable, it cannot know. Then
+  `other_clusters.py` takes one of the two out of service when they meet.)
 
 A first member that starts late has no id either, and must still be admitted. It may *answer* the
 members of the cluster: its votes and acknowledgements are valid, because no other incarnation is
@@ -51,6 +51,9 @@ JOIN_AGAIN = (
     "To have this machine join as a new member, move its DATA_DIR and database file away and "
     "start it with: manage.py raftnode --join."
 )
+
+FIRST_MEMBER = "it is one of the first members, which get the log from the leader"
+"""How a member's answer to a request to join begins if the machine need not join."""
 
 NO_MEMBER = frozenset({"not_a_member", "other_incarnation"})
 """The codes with which a member refuses a machine that is not, or no longer, a member."""
@@ -96,10 +99,11 @@ def removed(node_id: str) -> str:
 def _other_incarnation(node_id: str) -> str:
     """Return the error message for a machine with a member's name but another data directory."""
     return (
-        f"Node {node_id!r} has another DATA_DIR than it had as a member, so the members do not "
-        "let it in. If its disk was lost, run on another machine: manage.py raftctl replace "
-        f"{node_id}. If the former DATA_DIR is still there, put it back, together with the "
-        "database file."
+        f"A machine that calls itself {node_id!r} has another DATA_DIR than that member, so it is "
+        "no member. If it is a further machine, give it a NODE_ID of its own. If the former "
+        "DATA_DIR is still there, put it back, together with the database file. If that is lost, "
+        "the machine joins by itself at the member's address; at another one, after manage.py "
+        f"raftctl replace {node_id}."
     )
 
 
@@ -144,8 +148,9 @@ class Roster:
         """The incarnation that each peer had at first contact."""
         self._reported_cluster = b""
         """The cluster id that a member has reported while this node had none."""
-        self._met_other_cluster = False
-        """Whether this node has met members of a cluster that was formed from other `NODES`."""
+        self._formed_otherwise: set[str] = set()
+        """The peers that belong to a cluster which was formed from other `NODES` than this node's.
+        """
         self._state_file = memory
         self._load()
 
@@ -198,18 +203,23 @@ class Roster:
     @property
     def is_left_out(self) -> bool:
         """Whether a cluster exists to which this node does not belong, or not yet."""
-        cluster_exists = self._met_other_cluster or bool(self._reported_cluster)
+        cluster_exists = bool(self._formed_otherwise or self._reported_cluster)
         return cluster_exists and not self.identity.cluster and not self.identity.logged
 
     @property
     def left_out(self) -> str:
         """The message for the operator while `is_left_out` is true."""
-        name = self.identity.node_id
         return (
-            f"node {name!r} is not in the cluster that the others have formed, and waits to be "
-            "let in. Unless that is done already, run on another machine manage.py raftctl "
-            f"replace {name} if its disk was lost, or manage.py raftctl add {name} URL if it is new"
+            f"node {self.identity.node_id!r} is not in the cluster that the others have formed, "
+            "and asks to be let in"
         )
+
+    def is_first_member(self, name: str, incarnation: bytes) -> bool:
+        """Return whether this data directory is a member from the bootstrap, or may become it."""
+        member = self.members.get(name)
+        if member is None or member.node_id != name or member.role is MemberRole.LEAVING:
+            return False
+        return (member.incarnation or self._incarnations.get(name, incarnation)) == incarnation
 
     def addresses(self, name: str) -> tuple[str, ...]:
         """Return a member's URLs: the one in the table of members, then the one in `NODES`."""
@@ -275,12 +285,14 @@ class Roster:
 
     def _admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes]) -> None:
         me = self.identity
+        if not peer.cluster:
+            self._formed_otherwise.discard(peer.node_id)
         if me.cluster and peer.cluster and me.cluster != peer.cluster:
             raise PeerRefused(
                 "wrong_cluster",
                 f"Node {me.node_id!r} belongs to cluster {me.cluster.hex()}, node {peer.node_id!r} "
-                f"to cluster {peer.cluster.hex()}. Nodes of two clusters cannot work together: "
-                "correct NODES or DATA_DIR on one of the machines.",
+                f"to cluster {peer.cluster.hex()}. Nodes of two clusters cannot work together. "
+                "manage.py raftctl status says which of them to wipe.",
             )
         member = self.members.get(peer.node_id)
         if me.cluster and member is None:
@@ -288,18 +300,15 @@ class Roster:
         if member is not None and member.incarnation not in (b"", peer.incarnation):
             raise PeerRefused("other_incarnation", _other_incarnation(peer.node_id))
         if peer.nodes_digest != me.nodes_digest and not (me.cluster and peer.cluster):
-            self._met_other_cluster = self._met_other_cluster or bool(peer.cluster)
+            if peer.cluster:
+                self._formed_otherwise.add(peer.node_id)
             if self.is_left_out:
-                raise PeerRefused(
-                    "different_nodes",
-                    f"This {self.left_out}. If it is one of the first members, give it their "
-                    "RAFTDJANGO['NODES'].",
-                )
+                raise PeerRefused("different_nodes", f"This {self.left_out}.")
             their_nodes = peer_nodes()
             theirs = describe(their_nodes) if their_nodes else "another list"
             raise PeerRefused(
                 "different_nodes",
-                f"Node {me.node_id!r} has RAFTDJANGO['NODES'] = {self._described_members} "
+                f"Node {me.node_id!r} has RAFTDJANGO['NODES'] = {self.described_members} "
                 f"for group {self.group!r}, node {peer.node_id!r} has {theirs}. "
                 "Make them equal on every node.",
             )
@@ -316,16 +325,17 @@ class Roster:
         return PeerRefused(
             "not_a_member",
             f"Node {peer.node_id!r} is not a member of group {self.group!r} as node "
-            f"{self.identity.node_id!r} knows it: {self._described_members}. "
+            f"{self.identity.node_id!r} knows it: {self.described_members}. "
             + (
                 "It is expected, and joins by itself."
                 if is_expected
-                else f"To let it in, run on a member: manage.py raftctl add {peer.node_id} URL."
+                else "If it has no data, it asks to join by itself."
             ),
         )
 
     @property
-    def _described_members(self) -> str:
+    def described_members(self) -> str:
+        """The members and their addresses, for an error message."""
         return describe(tuple((name, row.url) for name, row in sorted(self.members.items())))
 
     def _check_incarnation(self, peer: PeerIdentity) -> None:
@@ -360,9 +370,9 @@ class Roster:
     def lets_in(self, peer: PeerIdentity, message: Message) -> bool:
         """Return whether a message from an admitted peer may reach the core."""
         cluster = self.identity.cluster or self._reported_cluster
-        if not cluster or not isinstance(message, LEADERSHIP_MESSAGES):
+        if not isinstance(message, LEADERSHIP_MESSAGES):
             return True
-        return cluster in (peer.cluster, peer.logged)
+        return cluster in (peer.cluster, peer.logged) if cluster else not self.is_left_out
 
     def lets_out(self, message: Message) -> bool:
         """Return whether this node may send a message.
@@ -370,9 +380,9 @@ class Roster:
         A node that has heard of a cluster whose id it lacks must not campaign or lead.
         """
         me = self.identity
-        if me.cluster or not self._reported_cluster or me.logged == self._reported_cluster:
+        if me.cluster or not isinstance(message, LEADERSHIP_MESSAGES):
             return True
-        return not isinstance(message, LEADERSHIP_MESSAGES)
+        return not self.is_left_out and self._reported_cluster in (b"", me.logged)
 
     # -- first contacts, kept over restarts ----------------------------------------------------
 

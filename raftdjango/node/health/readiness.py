@@ -96,14 +96,14 @@ class Readiness:
             return "stopping"
         if state.applier_fault:
             return f"stopped applying: {state.applier_fault}"
-        if why := roster.evicted or self._verifier.differs:
+        if why := roster.evicted or state.yields or state.looks_around or self._verifier.differs:
             return why
         if (stalled_s := self._log.stalled_s) > DISK_STALL_S:
             return f"the disk has not answered for {stalled_s:.0f} s"
         if holder := self._held_up():
             return f"the database's write lock is held by {holder}"
         if roster.is_left_out:
-            return roster.left_out
+            return roster.left_out + state.join_refusal
         if status.leader is None:
             return self._no_leader()
         if not state.cluster_id:
@@ -116,7 +116,7 @@ class Readiness:
         Unlike readiness, this survives faults that all nodes may share, such as a lost majority.
         """
         state, roster = self._state, self._roster
-        if state.stopping or state.damage or self._verifier.differs:
+        if state.stopping or state.damage or state.yields or self._verifier.differs:
             return False
         if roster.evicted or roster.is_left_out or not state.cluster_id:
             return False

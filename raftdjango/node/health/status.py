@@ -88,6 +88,7 @@ class StatusReport:
             "may_serve_reads": self.readiness.may_serve_reads(),
             "read_only": state.is_read_only,
             "differs": self.verifier.differs,
+            "other_cluster": state.other_cluster,
             "damage": state.damage,
             "healed": state.healed,
             "from_copy": state.is_from_copy,

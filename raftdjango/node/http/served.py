@@ -53,6 +53,12 @@ class ServedNode(Protocol):
     @property
     def standbys(self) -> Mapping[str, Standby]: ...
 
+    @property
+    def process_id(self) -> str: ...
+
+    def why_starting(self) -> str:
+        """Return what the node waits for before its groups run, or "" once they do."""
+
 
 class Server(Protocol):
     """The parts of the `HttpServer` that views use."""

@@ -4,6 +4,9 @@ Machines and operators change that table with ordinary entries (`ChangeMember`).
 the leader compares it with Raft's membership and makes one change. A new machine receives the log
 as a learner, and becomes a voter when it has caught up. A leaving voter is removed as soon as the
 others have a majority without it.
+
+A silent member may be merely restarting, so a machine that claims its name needs more than silence:
+it answers at the member's address, or has the member's data directory, or an operator expects it.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from raftdjango.entries import (
     member_id,
     member_name,
 )
-from raftdjango.node.bootstrap.decisions import JOIN_AGAIN
+from raftdjango.node.bootstrap.decisions import FIRST_MEMBER, JOIN_AGAIN
 from raftdjango.node.members.versions import differences
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.loop import monotonic_ms
@@ -54,50 +57,115 @@ class MembershipChanges:
         leader_facts: LeaderFacts,
         *,
         send: Callable[[str, MemberFacts], None],
+        look_for: Callable[[str, str, Callable[[str], None]], None],
         url: str,
         silent_ms: int,
     ) -> None:
-        """`url` is this node's address. A member that is silent for `silent_ms` is absent."""
+        """`url` is this node's address. A member that is silent for `silent_ms` is absent.
+
+        `look_for(url, process, answered)` answers "" if that process is at the address, and
+        otherwise what is there.
+        """
         self._state = state
         self._core = state.core
         self._roster = roster
         self._proposals = proposals
         self._leader_facts = leader_facts
         self._send = send
+        self._look_for = look_for
         self._url = url.rstrip("/")
         self._silent_ms = silent_ms
         self._promoted = ""
         """The member whose promotion this leader has begun, and not yet reported as done."""
 
     def join(self, name: str, incarnation: bytes, request: Join, settled: Settled) -> None:
-        """Propose to admit a machine, which replaces an absent member of the same name.
+        """Propose to admit a machine, which may replace an absent member of the same name.
 
         `settled` is called with the applied entry or with a refusal.
         """
-        me = member_id(name, incarnation)
-        # A machine that was admitted but missed the response counts as expected, too.
-        if request.if_expected and not {me, member_id(name, b"")} & self._roster.rows.keys():
-            settled(NodeRefusal(Reason.UNAVAILABLE, f"{name} is not expected"))
-        elif why := (
-            self._why_not_admitted(me, request.level or MEMBERS_LEVEL)
-            or self._why_no_successor(me, request.replaces)
+        former = self._roster.members.get(name)
+
+        def decide(why_not_there: str = "") -> None:
+            why = self._why_refused(name, incarnation, request)
+            if not why and self._roster.members.get(name) != former:
+                why = f"the member {name} has changed just now"
+            if not why and why_not_there and former is not None:
+                why = _name_is_taken(former, why_not_there)
+            if why:
+                settled(NodeRefusal(Reason.UNAVAILABLE, why))
+            else:
+                self._admit(name, incarnation, request, settled)
+
+        if (
+            former is None
+            or former.role is MemberRole.LEAVING
+            or request.replaces
+            or self._is_expected(name, incarnation)
+            or self._why_refused(name, incarnation, request)
         ):
-            settled(NodeRefusal(Reason.UNAVAILABLE, why))
+            decide()
         else:
-            for difference in differences(name, request.versions):
-                logger.warning("%s", difference)
-            # A machine that was admitted before and asks again keeps its role.
-            role = MemberRole.OBSERVER if request.observer else MemberRole.UNCHANGED
-            if request.replaces:
-                role = self._roster.members[name].role
-            change = ChangeMember(me, request.url.rstrip("/"), incarnation, role)
-            self._proposals.submit_own(change, settled)
+            self._look_for(former.url, request.process, decide)
+
+    def _admit(self, name: str, incarnation: bytes, request: Join, settled: Settled) -> None:
+        for difference in differences(name, request.versions):
+            logger.warning("%s", difference)
+        # A machine that was admitted before and asks again keeps its role.
+        role = MemberRole.OBSERVER if request.observer else MemberRole.UNCHANGED
+        former = self._roster.members.get(name)
+        if former is not None and (request.replaces or former.role is MemberRole.OBSERVER):
+            role = former.role
+        me = member_id(name, incarnation)
+        change = ChangeMember(me, request.url.rstrip("/"), incarnation, role)
+        self._proposals.submit_own(change, settled)
+
+    def _is_expected(self, name: str, incarnation: bytes) -> bool:
+        # A machine that was admitted but missed the response counts as expected, too.
+        return bool({member_id(name, incarnation), member_id(name, b"")} & self._roster.rows.keys())
+
+    def _why_refused(self, name: str, incarnation: bytes, request: Join) -> str:
+        roster = self._roster
+        if self._state.cluster_id and roster.is_first_member(name, incarnation):
+            return f"{FIRST_MEMBER} once their RAFTDJANGO['NODES'] is {roster.described_members}"
+        me = member_id(name, incarnation)
+        why = self._why_not_admitted(me, request.level or MEMBERS_LEVEL)
+        if request.replaces:
+            return why or self._why_no_successor(me, request.replaces)
+        if why or self._is_expected(name, incarnation):
+            return why
+        return self._why_not_unexpected(name, request)
+
+    def _why_not_unexpected(self, name: str, request: Join) -> str:
+        """Return why a machine that no operator has announced cannot join, or "" if it can."""
+        if request.if_expected and not request.is_empty:
+            return f"{name} is not expected"
+        # An old table of members might lack the name, or have a former address.
+        if not self._state.has_caught_up or self._state.leader is None:
+            return "it has no leader"
+        if not request.is_empty:
+            return ""
+        former = self._roster.members.get(name)
+        if former is None:
+            removed = self._state.core.status(monotonic_ms()).removed
+            was_removed = name in map(member_name, removed)
+        else:
+            was_removed = former.role is MemberRole.LEAVING
+        if was_removed:
+            return (
+                f"{name} was removed from the cluster, so it does not join by itself: start it "
+                f"with --join, or run on a member: manage.py raftctl add {name} {request.url}"
+            )
+        return ""
 
     def _why_not_admitted(self, joining: str, level: int) -> str:
         """Return why this machine cannot join now, or "" if it can."""
         state, name = self._state, member_name(joining)
         if not state.cluster_id:
             return "there is no cluster yet: start its first nodes without --join"
+        if state.yields or state.looks_around:
+            return state.yields or state.looks_around
+        if late := [each for each, row in self._roster.members.items() if not row.incarnation]:
+            return f"machines can join once all first members have run: start {', '.join(late)}"
         if state.level < MEMBERS_LEVEL:
             return (
                 f"the cluster is of level {state.level}, and machines can join from level "
@@ -123,15 +191,13 @@ class MembershipChanges:
         former = self._roster.members.get(name)
         if former is not None and former.node_id != joining and self._is_heard(status, former):
             return (
-                f"{name} is a member already and answers at {former.url}: stop it first, or give "
-                "this machine another NODE_ID"
+                f"{name} is a member already and answers at {former.url}: give this machine a "
+                "NODE_ID of its own, or stop that member if this machine is to replace it"
             )
         return ""
 
     def _why_no_successor(self, joining: str, replaces: bytes) -> str:
         """Return why a machine that has lost its log cannot follow its former self, or ""."""
-        if not replaces:
-            return ""
         if not self._state.has_caught_up:
             return "it has not heard from a leader since it started"
         name = member_name(joining)
@@ -220,3 +286,13 @@ class MembershipChanges:
             if member.last_contact_ms is not None and member.last_contact_ms < self._silent_ms
         ]
         return bool(others) and len(heard) >= majority(len(others))
+
+
+def _name_is_taken(member: MemberRow, found: str) -> str:
+    name = member_name(member.node_id)
+    return (
+        f"{name} is a member already, and may be merely restarting. This machine does not answer "
+        f"at that member's address, {member.url}: {found}. If it is a further machine, give it a "
+        f"NODE_ID and an address of its own. If {name} is gone for good, run on a member: "
+        f"manage.py raftctl replace {name}"
+    )

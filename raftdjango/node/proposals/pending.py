@@ -367,6 +367,11 @@ class Proposals:
         if not (self._open or waiting.internal):
             return
         state = self._state
+        if not (waiting.was_sent or waiting.internal) and (state.yields or state.looks_around):
+            if state.yields:
+                why = f"Nothing was written: {state.yields}."
+                self._settle(waiting, NodeRefusal(Reason.UNAVAILABLE, why))
+            return
         leader = state.leader
         if leader is None:
             return
@@ -437,7 +442,7 @@ class Proposals:
             if self._state.leader is None
             else "the cluster has not formed yet"
             if not self._open
-            else locked or "the leader was busy"
+            else locked or self._state.looks_around or "the leader was busy"
         )
         return NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {why}.")
 

@@ -32,7 +32,12 @@ from raftdjango.applier.database import remove_database
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.damage_report import drop_damage_report
 from raftdjango.entries import LEVEL, member_name
-from raftdjango.node.bootstrap.decisions import NO_MEMBER, configured_identity, removed
+from raftdjango.node.bootstrap.decisions import (
+    FIRST_MEMBER,
+    NO_MEMBER,
+    configured_identity,
+    removed,
+)
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.healing.aside import is_lost, set_database_aside
@@ -71,6 +76,9 @@ LOCK_WAIT_S = 2.0
 """How long to wait for SQLite's write lock, in addition to the time that workers have to yield."""
 PEER_TIMEOUT_S = 15.0
 """After this long without a piece, the next peer is asked. A frozen peer takes long to fail."""
+EARLIER_RELEASE = (
+    "its release lets a machine in only after manage.py raftctl add or replace, or with --join"
+)
 
 
 class UnusableSnapshot(Exception):
@@ -119,6 +127,8 @@ class SnapshotReceiver:
         """The index, term and membership of the snapshot, once it is downloaded."""
         self.is_too_old = False
         """Whether `install` discarded the snapshot, because workers would have seen older data."""
+        self.is_first_member = False
+        """Whether a member has answered that this machine need not join."""
         self.kept: Path | None = None
         """Where `install` has put a damaged database."""
         self._is_set_aside = False
@@ -127,7 +137,10 @@ class SnapshotReceiver:
 
     def waits_for(self) -> str:
         """Return what keeps the peers from giving a copy, to end a line. Any thread may ask."""
-        refusals = [f"{peer.node_id}: {why}" for peer, why in list(self._refusals.items())]
+        names: dict[str, dict[str, None]] = {}
+        for peer, why in list(self._refusals.items()):
+            names.setdefault(why, {})[peer.node_id] = None
+        refusals = [f"{', '.join(peers)}: {why}" for why, peers in names.items()]
         return f", and waits ({'; '.join(refusals)})" if refusals else ""
 
     def stop(self) -> None:
@@ -137,21 +150,10 @@ class SnapshotReceiver:
     def fetch(self) -> bool:
         """Ask the peers in turn until a snapshot is downloaded.
 
-        Return False after `stop`, or if this node joins only if expected and no peer admits it.
+        Return False after `stop`, if this node need not join, or if it joins only if expected and no
+        peer admits it.
         """
-        if self._join is None:
-            logger.warning(
-                "%s needs a copy of another node's database. Asking them for one as of index %d "
-                "or later.",
-                self._database,
-                self._index_min,
-            )
-        elif not self._join.if_expected and not self._join.replaces:
-            logger.info(
-                "Asking %s to let this machine join their cluster. Where there is none yet, "
-                "start its first nodes without --join.",
-                ", ".join(peer.node_id for peer in self._peers),
-            )
+        self._log_beginning()
         logged: dict[Peer, str] = {}
         while not self._stop.wait(ASK_AGAIN_S if logged else 0):
             for peer in self._peers:
@@ -166,9 +168,11 @@ class SnapshotReceiver:
                 ) as error:
                     if isinstance(error, CallRefused) and self._is_removed(error):
                         raise StartRefused(removed(self._sender.node_id)) from error
+                    self._refusals[peer] = str(error).rstrip(".")
+                    if self.is_first_member:
+                        return False
                     if self._join is not None and self._join.if_expected:
                         continue
-                    self._refusals[peer] = str(error).rstrip(".")
                     if logged.get(peer) != str(error):
                         logged[peer] = str(error)
                         what = "a copy of the database" if self._join is None else "a place"
@@ -180,6 +184,21 @@ class SnapshotReceiver:
             if self._join is not None and self._join.if_expected:
                 break
         return False
+
+    def _log_beginning(self) -> None:
+        if self._join is None:
+            logger.warning(
+                "%s needs a copy of another node's database. Asking them for one as of index %d "
+                "or later.",
+                self._database,
+                self._index_min,
+            )
+        elif not self._join.if_expected and not self._join.replaces:
+            logger.info(
+                "Asking %s to let this machine join their cluster. Where there is none yet, "
+                "start its first nodes without --join.",
+                ", ".join(peer.node_id for peer in self._peers),
+            )
 
     def _is_removed(self, refusal: CallRefused) -> bool:
         """Return whether the refusal proves that this node was removed from the cluster.
@@ -341,6 +360,12 @@ class SnapshotReceiver:
             reply = caller.post(Batch(join=join).SerializeToString(), self._sender)
         except requests.RequestException as error:
             raise ConnectionError(describe_failure(error)[1]) from error
+        except CallRefused as refusal:
+            is_answer = refusal.sender is not None and refusal.detail.startswith(FIRST_MEMBER)
+            self.is_first_member = is_answer and not join.replaces
+            if join.is_empty and refusal.detail.endswith(" is not expected"):
+                raise UnusableSnapshot(EARLIER_RELEASE) from refusal
+            raise
         finally:
             caller.stop()
         if reply.join is None or not reply.sender.cluster:

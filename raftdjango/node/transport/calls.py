@@ -29,7 +29,7 @@ from raftdjango.node.transport.batches import decode_batch
 from raftdjango.node.transport.lookup import HostLookup
 from raftdjango.node.transport.signing import RESPONSE_HEADER
 from raftdjango.node.transport.stream import SILENT
-from raftdjango.wire.peer_pb2 import Batch, CopyPart, Join
+from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -159,6 +159,7 @@ class Reply(NamedTuple):
     items: list[PeerItem]
     copy: CopyPart | None = None
     join: Join | None = None
+    cluster: ClusterFacts | None = None
 
 
 class SignedRequest:
@@ -213,6 +214,7 @@ def _parse_reply(sender: PeerIdentity, content: bytes) -> Reply:
         items,
         batch.copy if batch.HasField("copy") else None,
         batch.join if batch.HasField("join") else None,
+        batch.cluster if batch.HasField("cluster") else None,
     )
 
 

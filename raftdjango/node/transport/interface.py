@@ -6,11 +6,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftcore.messages import Message
     from raftcore.types import NodeId
-    from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberFacts, StuckEntry
+    from raftdjango.wire.peer_pb2 import (
+        ClusterFacts,
+        ForwardAnswer,
+        LockMessage,
+        MemberFacts,
+        StuckEntry,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,18 @@ class PeerTransport(Protocol):
     def faults(self) -> dict[str, str]:
         """Return why calls fail, by the name of each peer that is not merely down."""
 
+    def is_admitted(self, name: str) -> bool:
+        """Return whether the last machine that spoke under this name is of this cluster."""
+
+    def exchange(
+        self,
+        name: str,
+        url: str,
+        mine: ClusterFacts,
+        answered: Callable[[ClusterFacts | None], None],
+    ) -> None:
+        """Send this cluster's facts to any node, and call `answered` with its own or with None."""
+
     async def start(self) -> None:
         """Connect to the peers."""
 
@@ -76,3 +94,6 @@ class Receiver(Protocol):
 
         The peer belongs to the same cluster, and has applied the log up to `applied_index`.
         """
+
+    def on_cluster_facts(self, theirs: ClusterFacts) -> ClusterFacts:
+        """Answer a node that has the secret, and need not be a member, with this cluster's facts."""

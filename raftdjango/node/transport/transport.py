@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Any, get_args
 
 from raftcore.messages import Message
@@ -29,19 +30,21 @@ from raftdjango.node.transport.batches import (
     nodes_of,
 )
 from raftdjango.node.transport.calls import Peer
+from raftdjango.node.transport.inquiries import exchange_facts, in_thread
 from raftdjango.node.transport.links import PeerLink
 from raftdjango.node.transport.signing import Signer
 from raftdjango.wire.peer_pb2 import Batch, Fragment
 
 if TYPE_CHECKING:
     from asyncio import StreamWriter
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftdjango.conf import Settings
     from raftdjango.node.bootstrap.decisions import Nodes, Roster
     from raftdjango.node.transport.calls import CallRefused
     from raftdjango.node.transport.interface import PeerItem, Receiver
     from raftdjango.node.transport.signing import Envelope, PeerIdentity
+    from raftdjango.wire.peer_pb2 import ClusterFacts
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -138,6 +141,22 @@ class Transport:
         """Return why calls fail, by the name of each peer that is not merely down."""
         return {name: why for name, link in self._links.items() if (why := link.fault())}
 
+    def is_admitted(self, name: str) -> bool:
+        """Return whether the last machine that spoke under this name is of this cluster."""
+        link = self._links.get(name)
+        return link is not None and link.admitted is not None
+
+    def exchange(
+        self,
+        name: str,
+        url: str,
+        mine: ClusterFacts,
+        answered: Callable[[ClusterFacts | None], None],
+    ) -> None:
+        """Send this cluster's facts to any node, and call `answered` with its own or with None."""
+        peer = Peer(name, [url], self._path, ca_file=self._settings.ca_file)
+        in_thread(partial(exchange_facts, peer, self.signer, self.identity, mine), answered)
+
     # -- out -----------------------------------------------------------------------------------
 
     def send(self, to: str, item: PeerItem) -> None:
@@ -204,6 +223,8 @@ class Transport:
 
         Raise `PeerRefused` if the sender is not admitted, and `Malformed` for bad bytes.
         """
+        if batch.HasField("cluster"):
+            return Batch(cluster=self._receiver.on_cluster_facts(batch.cluster))
         self.admit(sender, nodes_of(batch))
         if not batch.HasField("fragment"):
             self.deliver(sender, decode_batch(batch))

@@ -263,8 +263,8 @@ class WorkerSession:
         if self._proposals.closed is not None:
             self._refuse(sequence, self._proposals.closed)
             return
-        if self._state.is_read_only:
-            answered(worker_pb2.LockState(why=NO_MAJORITY))
+        if self._state.yields or self._state.is_read_only:
+            answered(worker_pb2.LockState(why=self._state.yields or NO_MAJORITY))
             return
         self._locking.add(take.proposal_id)
         self._locks.take(take, deadline=deadline, answered=answered)

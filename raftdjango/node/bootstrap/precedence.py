@@ -1,0 +1,77 @@
+"""Decides which of two clusters stays in service when they meet. It uses no sockets.
+
+Both sides compare the same two `ClusterFacts`, so they reach the same verdict. The cluster that
+yields takes no writes, so its figures stand still and the verdict holds.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftdjango.wire.peer_pb2 import ClusterFacts
+
+ID_BYTES = 16
+ORIGIN_BYTES = 8
+"""The end of a cluster's id that `raftctl recover` passes on to the new cluster."""
+
+
+def recovered_id(former: bytes) -> bytes:
+    """Return a new id for a cluster that continues the log of the cluster `former`, if any."""
+    origin = former[-ORIGIN_BYTES:]
+    return os.urandom(ID_BYTES - len(origin)) + origin
+
+
+def why_precedes(first: ClusterFacts, second: ClusterFacts) -> str:
+    """Return why the first cluster stays in service and not the second, or "" if it does not."""
+    # After a recovery the smaller cluster is usually the live one. Both logs have one beginning,
+    # so the longer one has more to lose.
+    is_fork = first.id[-ORIGIN_BYTES:] == second.id[-ORIGIN_BYTES:]
+    longer = first.applied_index - second.applied_index
+    for lead, why in (
+        (first.has_tables - second.has_tables, "only it has tables"),
+        (longer * is_fork, "it has applied more entries since raftctl recover parted the two"),
+        (len(first.names) - len(second.names), "it has more machines"),
+        (second.wants_to_join - first.wants_to_join, "the other one was started with --join"),
+        (longer, "it has applied more entries"),
+    ):
+        if lead:
+            return why if lead > 0 else ""
+    return "the two are alike, and its id is the lower one" if first.id < second.id else ""
+
+
+def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts) -> str:
+    """Tell the operator what to do. The nodes of both clusters show the same text."""
+    kept, wiped = _name(staying), _name(yielding)
+    text = (
+        f"there are two clusters: {_describe(staying)} and {_describe(yielding)}. {kept} stays in "
+        f"service, since {why_precedes(staying, yielding) or 'it did when they met'}; {wiped} "
+        "takes no writes. "
+    )
+    if not yielding.has_leader:
+        text += (
+            f"But {yielding.url} has no leader and may be behind, so first see what the other "
+            f"members of {wiped} say, if any are left. "
+        )
+    if yielding.has_tables or not yielding.has_leader:
+        text += (
+            f"What was written to {wiped} alone exists nowhere else, so first save it on "
+            f"{yielding.url}: manage.py raftctl backup FILE. If that is the data that you want, "
+            f"run manage.py raftctl restore FILE on {staying.url}, which replaces the data there. "
+        )
+    else:
+        text += f"{wiped} has no tables, so nothing is lost with it. "
+    return text + (
+        f"To end this, stop all raftnodes of {wiped}, move their DATA_DIR and database file away, "
+        "and start them again. If the two are meant to be apart, correct NODES, and give each its "
+        "own SECRET"
+    )
+
+
+def _name(facts: ClusterFacts) -> str:
+    return facts.id.hex()[:8]
+
+
+def _describe(facts: ClusterFacts) -> str:
+    return f"{_name(facts)} ({', '.join(facts.names)}; {facts.applied_index} entries)"

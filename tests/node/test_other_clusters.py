@@ -1,0 +1,140 @@
+"""Of two clusters that meet exactly one stays in service, and both say the same of it."""
+
+from __future__ import annotations
+
+from itertools import combinations, product
+from types import SimpleNamespace
+
+import pytest
+
+from raftdjango.node.bootstrap.decisions import Roster
+from raftdjango.node.bootstrap.other_clusters import FIRST_ANSWERS_S, REMEMBER_S, OtherClusters
+from raftdjango.node.bootstrap.precedence import describe_conflict, recovered_id, why_precedes
+from raftdjango.node.members.table import MemberRow
+from raftdjango.wire.peer_pb2 import ClusterFacts
+
+X, Y = b"x" * 16, b"y" * 16
+
+
+def facts(cluster_id: bytes, machines: int = 1, **others) -> ClusterFacts:
+    given = {"applied_index": 100, "has_tables": True, "has_leader": True} | others
+    return ClusterFacts(id=cluster_id, names=[f"n{n}" for n in range(machines)], **given)
+
+
+def test_exactly_one_of_any_two_precedes() -> None:
+    kinds = product((X, Y, recovered_id(X)), (1, 3), (5, 9), (False, True), (False, True))
+    clusters = [
+        facts(cluster_id, machines, applied_index=index, has_tables=tables, wants_to_join=joins)
+        for cluster_id, machines, index, tables, joins in kinds
+    ]
+    for one, other in combinations(clusters, 2):
+        if one.id != other.id:
+            assert bool(why_precedes(one, other)) != bool(why_precedes(other, one))
+
+
+@pytest.mark.parametrize(
+    ("staying", "yielding", "why"),
+    [
+        (facts(Y), facts(X, 3, has_tables=False, applied_index=900), "only it has tables"),
+        (facts(Y, 2), facts(X, applied_index=900), "more machines"),
+        (facts(Y), facts(X, applied_index=900, wants_to_join=True), "--join"),
+        (facts(Y, applied_index=101), facts(X), "more entries"),
+        (facts(recovered_id(X), applied_index=101), facts(X, 3), "recover"),
+        (facts(X, 3, applied_index=101), facts(recovered_id(X)), "recover"),
+    ],
+)
+def test_which_stays(staying: ClusterFacts, yielding: ClusterFacts, why: str) -> None:
+    assert why in why_precedes(staying, yielding)
+    text = describe_conflict(staying, yielding)
+    assert ("raftctl backup" in text) == yielding.has_tables
+    assert ("nothing is lost" in text) != yielding.has_tables
+
+
+def test_a_node_that_may_be_behind_does_not_say_that_nothing_is_lost() -> None:
+    text = describe_conflict(facts(Y), facts(X, has_tables=False, has_leader=False))
+    assert "may be behind" in text
+    assert "nothing is lost" not in text
+
+
+class Node:
+    """A member of the cluster X, with a clock and a transport that the test works."""
+
+    def __init__(self, name: str = "a", members: str = "ab", nodes: str = "abc") -> None:
+        self.time_s = 0.0
+        self.asked: dict[str, tuple] = {}
+        self.state = SimpleNamespace(
+            name="default",
+            machine=name,
+            cluster_id=X,
+            applied_index=100,
+            leader="a",
+            has_caught_up=True,
+            wants_to_join=False,
+            now=lambda: self.time_s,
+        )
+        roster = Roster("default", name, {each: f"http://{each}" for each in nodes}, b"1")
+        roster.set_members(MemberRow(each, f"http://{each}", b"1") for each in members)
+        self.others = OtherClusters(
+            self.state,
+            roster,
+            url=f"http://{name}",
+            has_tables=lambda: True,
+            is_admitted=lambda peer: peer in members,
+            exchange=lambda peer, url, *call: self.asked.__setitem__(peer, call),
+        )
+
+    def wait(self, seconds: float) -> None:
+        self.time_s += seconds
+        self.others.tick()
+
+
+def test_a_sound_cluster_asks_nobody() -> None:
+    node = Node(nodes="ab")
+    node.wait(1)
+    assert not node.asked
+
+
+def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answers() -> None:
+    node = Node()
+    node.others.answer(facts(Y, 3, has_leader=False))
+    assert not node.state.yields
+    node.others.answer(facts(Y, 3))
+    node.wait(REMEMBER_S - 1)
+    node.others.answer(facts(Y, 3, has_leader=False))
+    node.wait(REMEMBER_S - 1)
+    assert node.state.yields, "an election there changes nothing"
+    node.wait(2)
+    assert not node.state.yields
+    assert not node.state.other_cluster
+
+
+def test_a_member_that_does_not_reach_the_other_cluster_is_told() -> None:
+    first, second = Node("a"), Node("b")
+    first.others.answer(facts(Y, 3))
+    first.wait(1)
+    told, answered = first.asked["b"]
+    answer = second.others.answer(told)
+    assert "it has more machines" in second.state.yields
+    answered(answer)
+    second.wait(1)
+    assert "a" not in second.asked, "or the two would keep each other out of service for ever"
+
+
+@pytest.mark.parametrize("had_leader", [False, True])
+def test_a_verdict_is_reversed_at_once_only_if_the_node_was_behind(had_leader: bool) -> None:
+    node = Node()
+    node.state.has_caught_up = had_leader
+    node.others.answer(facts(Y, 2, applied_index=101))
+    assert node.state.yields
+    node.state.has_caught_up, node.state.applied_index = True, 102
+    node.others.answer(facts(Y, 2, applied_index=101))
+    assert bool(node.state.yields) == had_leader
+
+
+def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long() -> None:
+    node = Node(members="a")
+    node.wait(0)
+    node.asked["b"][1](None)
+    assert "asks c whether" in node.state.looks_around
+    node.wait(FIRST_ANSWERS_S + 1)
+    assert not node.state.looks_around

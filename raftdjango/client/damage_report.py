@@ -16,7 +16,7 @@ FILE = "damage-reported"
 
 
 def report_damage(group_dir: Path) -> None:
-    """Report that the database may be damaged. A process of another user cannot, and says nothing."""
+    """Report that the database may be damaged, unless this user may not write there."""
     with suppress(OSError):
         (group_dir / FILE).touch()
 

@@ -324,7 +324,7 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(
     older = database.read_bytes()
     path, offsets = damage.records(log)
     cluster.start(victim)
-    leader = cluster.leader(leader, victim)
+    cluster.leader(leader, victim)
     cluster.worker(leader).call("create_item", case)
     cluster.kill("n1", "n2", "n3")
     damage.write_at(path, offsets[-1], bytes(damage.records(log)[1][-1] - offsets[-1]))
@@ -333,17 +333,17 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(
     damaged = path.read_bytes()
 
     cluster.start(victim, behind)
+    await_reason(cluster, victim, f"{leader}: ")
     reason = await_reason(cluster, victim, f"{behind}: it has not heard from a leader")
     assert "its log has lost its end" in reason
     assert "it does not vote" in reason
-    assert f"{({*cluster.names} - {victim, behind}).pop()}: " in reason
     assert "its log has lost its end" in cluster.manage(victim, "raftctl", "status").stdout
     ready = requests.get(f"{cluster.urls[victim]}/raft/v1/health/ready", timeout=10)
     assert (ready.status_code, "lost its end" in ready.text) == (503, True)
     assert cluster.await_status(behind)["leader"] is None
     assert path.read_bytes() == damaged
 
-    cluster.start(*({*cluster.names} - {victim, behind}))
+    cluster.start(leader)
     await_healing(cluster, victim, before)
     settle(cluster)
     assert cluster.worker(victim).call("items", case) == {case: 0}

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import re
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.contrib.auth.models import Permission, User
 from django.test import Client, TestCase
 from django.urls import reverse
 
+from raftdjango.conf import get_settings
+from raftdjango.node.healing.standby import Standby
+from raftdjango.system_tables.schema import AppliedState
 from tests.operator.fakes import FOLLOWER_STATUS, LEADER_STATUS, TOLD_STATUS, raftnode_says
 
 PAGE = "admin:raftdjango_cluster_changelist"
@@ -40,6 +44,13 @@ class ClusterPageTests(TestCase):
         """Return the text of the page's section about `default`, without tags."""
         section = self.page(status).split("<section")[1]
         return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", section))
+
+    def test_the_page_shows_what_is_being_healed_and_what_was(self) -> None:
+        repair = mock.Mock(state=AppliedState(), reason="its log is damaged")
+        repair.snapshot.identity.cluster_id = b"c"
+        standby = Standby(get_settings(), "default", repair)
+        assert "is not ready: its log is damaged" in self.first_group(standby.status())
+        assert "n1 has healed" in self.first_group(LEADER_STATUS | {"healed": "healed"})
 
     def test_the_cluster_page_shows_the_status(self) -> None:
         text = self.first_group(LEADER_STATUS)

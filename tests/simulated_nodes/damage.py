@@ -38,7 +38,14 @@ def _of_the_log(world, machine, rng) -> None:
     machine.disk = Disk(machine, machine.rng)
     log = machine.settings.group_dir(GROUP) / "log"
     try:
-        rng.choice(damage.OF_THE_LOG)(log)
+        if behind and rng.random() < 0.6:
+            # Only the marks show this loss, since no database knows of the entries.
+            path, offsets = damage.records(log)
+            damage.truncate(path, offsets[max(0, len(offsets) - 1 - rng.randint(1, 30))])
+            for end in ("", "-wal"):
+                damage.beside(machine.database, end).unlink(missing_ok=True)
+        else:
+            rng.choice(damage.OF_THE_LOG)(log)
     except LookupError:  # A copy has just replaced the log, which has no records yet.
         damage.remove_all_segments(log)
     for each in [machine, *behind]:

@@ -77,6 +77,7 @@ class Machine:
         self.power_cuts = 0
         self._synced = (b"", 0)
         """Salt and size of SQLite's write-ahead log when it was last synced."""
+        self._synced_marks: dict[Path, bytes] = {}
         world.network.machines[self.settings.url] = self
 
     @property
@@ -160,8 +161,9 @@ class Machine:
         self._end()
         self.disk.lose(self.rng)
         self._lose_frames()
-        if self.power_cuts % 2:  # The marks are never synced.
-            (self.settings.group_dir(GROUP) / marks.FILE).unlink(missing_ok=True)
+        path = self.settings.group_dir(GROUP) / marks.FILE
+        if self.power_cuts % 2 and path.exists():
+            path.write_bytes(self._synced_marks.get(path, b""))
 
     def _end(self) -> None:
         self.process.alive = False
@@ -190,7 +192,11 @@ class Machine:
 
     def on_sync(self, path: Path) -> None:
         """A file was synced by the raftnode's own code."""
-        if path.name.endswith("-wal"):
+        if path.name == marks.FILE:
+            self._synced_marks[path] = path.read_bytes()
+        elif path.name == GROUP and not (path / marks.FILE).exists():
+            self._synced_marks.clear()
+        elif path.name.endswith("-wal"):
             content = path.read_bytes()
             self._synced = content[16:24], len(content)
 

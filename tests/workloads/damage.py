@@ -25,7 +25,7 @@ def damage_log(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def damage_page(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A page that no client reads is overwritten under a running node, and a comparison meets it."""
+    """A page that no client reads is overwritten, and a comparison meets it."""
 
     def act(name: str) -> None:
         database = cluster.database(name)

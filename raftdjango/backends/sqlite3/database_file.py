@@ -32,7 +32,7 @@ class DatabaseFile:
     """Remembers which file a connection has open. Create it before the connection."""
 
     def __init__(self, path: str) -> None:
-        """Raise `ClusterUnavailable` if the file is lost, and the raftnode has yet to replace it."""
+        """Raise `ClusterUnavailable` if the file is lost, and not replaced yet."""
         self._path = os.path.abspath(path)  # noqa: PTH100 - the process may change its folder
         self.refuse_if_lost()
         self._identity = self._present_identity()

@@ -5,9 +5,9 @@ A log that has lost its last records looks like one whose last write was torn, a
 beside them has the log's position after each sync, before the node acknowledges anything, and the
 applied index after each commit.
 
-The file is never synced, which would double the cost of a write. It is exact after the end of a
-process. After a power cut it may be behind by as long as the kernel delays writes, but it is never
-ahead of the log.
+The file is synced only at a start, since that would double the cost of a write. It is exact after
+the end of a process. After a power cut it may be behind by as long as the kernel delays writes, but
+it is never ahead of the log.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftdjango.node.errors import LogLost
 
 FILE = "progress"
 LOST_FILE = "entries-lost"
-"""This file exists from when the leader has shown that the log is too short until it is replaced."""
+"""The file that says that the log must be replaced, where the log itself does not show that."""
 _LOG = struct.Struct("<QQ")
 """The segment and the offset."""
 _DATABASE = struct.Struct("<Q36s")
@@ -81,6 +81,10 @@ def read_marks(group_dir: Path) -> Marks:
 
 def check_log_end(group_dir: Path, position: tuple[int, int]) -> None:
     """Raise `LogLost` if a log that was opened at this position has been longer."""
+    # A power cut must not take away what has shown a loss.
+    with suppress(OSError), (group_dir / FILE).open("rb") as file:
+        os.fsync(file.fileno())
+        sync_folder(group_dir)
     if (group_dir / LOST_FILE).exists():
         raise LogLost("its log lacks entries that it has acknowledged to the leader", group_dir)
     if position < (noted := read_marks(group_dir).log_position):

@@ -62,7 +62,7 @@ class DamageWatch:
     ) -> None:
         """`on_other_fault` gets the applier's errors that are no damage, and `faults` the core's.
 
-        `reopen` reopens the group with the same database, and `fetch_snapshot` with another member's.
+        `reopen` reopens the group with the same database, `fetch_snapshot` with another member's.
         """
         self._state = state
         self._opened = opened

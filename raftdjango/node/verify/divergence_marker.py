@@ -37,7 +37,7 @@ class DivergenceMarker:
     copied_at: tuple[int, ...] = ()
     """The cluster times at which the node has fetched a snapshot by itself."""
     has_lost_commits: bool = False
-    """Whether the database is suspect because it has lost commits, so that a difference is damage."""
+    """Whether the database is suspect because it has lost commits. A difference is then damage."""
 
     def recent_copies(self, now_ms: int) -> tuple[int, ...]:
         """Return the times in `copied_at` that are less than a day old."""

@@ -13,7 +13,8 @@ from tests.simulated_nodes.clockwork import Violation, sleep
 from tests.simulated_nodes.machine import GROUP, Machine
 from tests.simulated_nodes.workers import Worker
 
-MEETING_S = 60.0
+MEETING_S = 100.0
+"""A node that was killed thrice at one entry rests for a minute."""
 
 
 def amid_faults(world) -> None:

@@ -75,6 +75,8 @@ class OtherClusters:
         self._exchange = exchange
         self._verdicts: dict[bytes, _Verdict] = {}
         """By the id of the other cluster."""
+        self._logged: dict[bytes, bool] = {}
+        """Whether this cluster stays, as the log last said, by the id of the other cluster."""
         self._asking: set[tuple[str, str]] = set()
         is_alone = bool(state.cluster_id) and len(roster.members) == 1
         self._unasked = {name for name, _ in roster.nodes if is_alone and name != state.machine}
@@ -91,7 +93,10 @@ class OtherClusters:
         for other, verdict in list(self._verdicts.items()):
             if verdict.until < state.now():
                 del self._verdicts[other]
-                logger.info("Group %s: cluster %s is gone.", state.name, other.hex()[:8])
+                self._logged.pop(other, None)
+                logger.info(
+                    "Group %s: the conflict with cluster %s is over.", state.name, other.hex()[:8]
+                )
         if self._waits_until < state.now():
             self._unasked.clear()
         self._publish()
@@ -170,8 +175,8 @@ class OtherClusters:
         other.ClearField("yields_to")
         stays = outcome is _Outcome.STAYS
         text = describe_conflict(mine, other) if stays else describe_conflict(other, mine)
-        is_news = before is None or was is not outcome or not before.other.has_leader
-        if is_news and other.has_leader:
+        if mine.has_leader and other.has_leader and self._logged.get(other.id) != stays:
+            self._logged[other.id] = stays
             logger.error("Group %s: %s.", self._state.name, text)
         lasts_s = REMEMBER_TOLD_S if outcome is _Outcome.TOLD_TO_YIELD else REMEMBER_S
         self._verdicts[other.id] = _Verdict(other, outcome, text, self._state.now() + lasts_s)

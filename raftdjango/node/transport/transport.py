@@ -100,8 +100,8 @@ class Transport:
         """The link to each peer, by the peer's name."""
         self._unflushed: dict[PeerLink, None] = {}
         self._flush_is_due = False
-        self._strangers: dict[str, str] = {}
-        """The last refusal code for each non-member, so that each refusal is logged only once."""
+        self._refusals: dict[tuple[str, bytes], str] = {}
+        """The last refusal code by name and incarnation, so that each is logged only once."""
         self._assemblies: dict[str, Assembly] = {}
         """The incomplete large batch that each peer is sending in POST requests."""
         self.on_members()
@@ -121,7 +121,7 @@ class Transport:
     def on_members(self) -> None:
         """Add, remove and redirect links, so that they match the members and their addresses."""
         members = self.roster.members
-        self._strangers.clear()
+        self._refusals.clear()
         for name in [name for name in self._links if name not in members]:
             self._links.pop(name).stop()
             self._assemblies.pop(name, None)
@@ -269,17 +269,18 @@ class Transport:
                 # The roster knows the member, but `on_members` has not made its link yet.
                 raise PeerRefused("not_a_member", f"Node {sender.node_id!r} is not known here.")
         except PeerRefused as error:
-            self._log_refusal(sender.node_id, link, error)
+            self._log_refusal(sender, link, error)
             raise
+        self._refusals.pop((sender.node_id, sender.incarnation), None)
         link.admitted, link.refused = (sender, self.roster.revision), ""
 
-    def _log_refusal(self, name: str, link: PeerLink | None, error: PeerRefused) -> None:
-        before = link.refused if link is not None else self._strangers.get(name)
-        if before != error.code:
+    def _log_refusal(self, sender: PeerIdentity, link: PeerLink | None, error: PeerRefused) -> None:
+        # Two machines may speak under one name, of which one is admitted.
+        machine = sender.node_id, sender.incarnation
+        if self._refusals.get(machine) != error.code:
+            self._refusals[machine] = error.code
             logger.warning("Group %r refuses a peer: %s", self.group, error.detail)
-        if link is None:
-            self._strangers[name] = error.code
-        else:
+        if link is not None:
             link.admitted, link.refused = None, error.code
 
     # -- LinkOwner -----------------------------------------------------------------------------

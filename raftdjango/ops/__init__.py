@@ -7,6 +7,7 @@
     verify                                      verify.py
     resync                                      resync.py
     recover                                     recover.py
+    systemd                                     systemd/
     raftcerts                                   certificates.py
 
 They run in a worker process, beside this machine's raftnode; only `recover` needs the raftnode to

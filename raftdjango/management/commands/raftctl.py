@@ -28,6 +28,7 @@ from raftdjango.management.formatting import format_number, format_size, format_
 from raftdjango.management.progress import ProgressLine
 from raftdjango.management.reject_text import format_stuck_entry
 from raftdjango.management.status_text import format_members, format_status
+from raftdjango.management.systemd_text import format_installation
 from raftdjango.ops.adopt_in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.backup import back_up, check_not_diverged
 from raftdjango.ops.backup_storage import (
@@ -50,6 +51,8 @@ from raftdjango.ops.restore import begin_restore
 from raftdjango.ops.restore_preview import TableChange, table_changes
 from raftdjango.ops.resync import resync
 from raftdjango.ops.status import Unreachable, get_status
+from raftdjango.ops.systemd.files import write_files
+from raftdjango.ops.systemd.project import inspect_project
 from raftdjango.ops.vacuum import vacuum
 from raftdjango.ops.verify import compare_members
 
@@ -118,6 +121,12 @@ class Command(BaseCommand):
             # SUPPRESS keeps a default from overwriting a value that was given before the verb.
             common.add_argument(*names, **{**options, "default": SUPPRESS})
         _add_verbs(parser.add_subparsers(dest="verb", required=True, metavar="verb"), common)
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        """Skip the checks for `systemd`: they ask for the secret that it has yet to make."""
+        if options.get("verb") == "systemd":
+            options["skip_checks"] = True
+        return super().execute(*args, **options)
 
     def handle(self, *, verb: str, database: str | None, **options: Any) -> None:
         """Run the verb's method, and turn its errors into exit codes."""
@@ -433,6 +442,17 @@ class Command(BaseCommand):
             "DATA_DIR and without a database file: manage.py raftnode --join."
         )
 
+    def handle_systemd(self, alias: str, *, folder: Path, json: bool, **options: Any) -> None:
+        """Write the project's units and env files, and say how to install them."""
+        project = inspect_project(
+            **{key: options[key] for key in ("name", "user", "web", "celery", "copied")}
+        )
+        written = write_files(project, folder)
+        if json:
+            self._write_json({"files": [str(path) for path in written], "notes": project.notes})
+        else:
+            self.stdout.write(format_installation(project, folder, written))
+
     def _confirm(self, question: str, *, yes: bool) -> None:
         """Raise `CommandRefused` unless the operator agrees or has given `--yes`."""
         if yes:
@@ -543,6 +563,29 @@ def _add_verbs(verbs: _SubParsersAction[Any], common: ArgumentParser) -> None:
         "This is for when most members are gone for good. Stop this machine's raftnode first.",
     )
     recovering.add_argument("--yes", action="store_true", help="do not ask")
+    systemd = verbs.add_parser(
+        "systemd",
+        parents=[common],
+        help="write the project's systemd units, and an env file for each node",
+        description="Writes systemd units for the raftnode, the web server and Celery, and an env "
+        "file for each node in NODES. It installs nothing, and needs no raftnode.",
+    )
+    systemd.add_argument("folder", type=Path, help="where to; no file in it is replaced")
+    for option, metavar, text in (
+        ("--user", "USER", "who runs the services (default: you)"),
+        ("--name", "NAME", "how the units' names begin (default: the project's folder)"),
+        ("--web", "COMMAND", "the web server's command (default: gunicorn, for WSGI)"),
+        ("--celery", "APP", "the Celery app (default: celery.py in the package of the settings)"),
+    ):
+        systemd.add_argument(option, default="", metavar=metavar, help=text)
+    systemd.add_argument(
+        "--env",
+        action="append",
+        default=[],
+        dest="copied",
+        metavar="NAME",
+        help="copy this variable into the env files; may be given several times",
+    )
 
 
 def _format_preview(changes: list[TableChange]) -> str:

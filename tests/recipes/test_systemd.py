@@ -1,0 +1,216 @@
+"""`raftctl systemd` writes files that systemd reads as they are meant, and refuses to do harm."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.systemd import project, quoting
+
+ODD = """a b%h $HOME ${HOME} "c" 'd' \\n `e` ; é#"""
+NODES = {"a": "http://10.0.0.1:7001", "b": "http://10.0.0.2:7001", "c": "http://10.0.0.3:7001"}
+
+Write = Callable[..., str]
+
+
+@pytest.fixture
+def out(tmp_path: Path) -> Path:
+    return tmp_path / "deploy"
+
+
+@pytest.fixture
+def write(out: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Write:
+    """Runs the command on a machine that has neither a node id of `NODES` nor the secret yet."""
+    settings.RAFTDJANGO = {"NODES": NODES, "DATA_DIR": "/srv/mysite/data/raft"}
+    settings.WSGI_APPLICATION = "mysite.wsgi.application"
+    monkeypatch.setattr(project, "database_path", lambda alias: Path("/srv/mysite/data/db"))
+    monkeypatch.setattr(sys, "argv", ["/srv/mysite/manage.py"])
+    monkeypatch.delenv("RAFTDJANGO_SECRET", raising=False)
+
+    def write(*options: str) -> str:
+        arguments = ["systemd", str(out), "--user", "mysite", *options]
+        call_command("raftctl", *arguments, skip_checks=False, stdout=(printed := StringIO()))
+        return printed.getvalue()
+
+    return write
+
+
+def celery_app(folder: Path, name: str, scheduler: str, monkeypatch: pytest.MonkeyPatch) -> str:
+    text = f"import celery\napp = celery.Celery(set_as_current=False, fixups=[])\napp.conf.beat_scheduler = {scheduler}"
+    (folder / f"{name}.py").write_text(text)
+    monkeypatch.syspath_prepend(folder)
+    return name
+
+
+def as_systemd_reads(folder: Path) -> str:
+    """Return systemd's account of the units in a folder, about which it must have no complaint."""
+    if not shutil.which("systemd-analyze"):
+        pytest.skip("needs systemd-analyze")
+    command = ["systemd-analyze", "verify", *map(str, folder.glob("*.service"))]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert "mysite" not in done.stderr
+    debug = os.environ | {"SYSTEMD_LOG_LEVEL": "debug"}
+    return subprocess.run(command, capture_output=True, text=True, env=debug).stdout
+
+
+def sourced(file: Path, name: str) -> str:
+    script = f'set -a; . "$0"; printf %s "${name}"'
+    return subprocess.check_output(["/bin/sh", "-c", script, file], text=True, env={})
+
+
+def test_each_node_gets_a_private_env_file_with_one_new_secret(write: Write, out: Path) -> None:
+    assert "have a new RAFTDJANGO_SECRET" in write()
+    files = sorted(out.glob("*.env"))
+    assert [sourced(file, "RAFTDJANGO_NODE_ID") for file in files] == list(NODES)
+    assert {file.stat().st_mode & 0o777 for file in files} == {0o600}
+    (secret,) = {sourced(file, "RAFTDJANGO_SECRET") for file in files}
+    assert len(secret) > 32
+
+
+def test_variables_are_copied_exactly(write: Write, out: Path, monkeypatch: Any) -> None:
+    values = {"RAFTDJANGO_SECRET": ODD, "KEY": "two\nlines\\\n", "EMPTY": "", "TILDE": "~"}
+    for name, value in (values | {"RAFTDJANGO_NODE_ID": "a"}).items():
+        monkeypatch.setenv(name, value)
+    printed = write(*(f"--env={name}" for name in ("KEY", "EMPTY", "TILDE", "RAFTDJANGO_NODE_ID")))
+    assert {name: sourced(out / "b.env", name) for name in values} == values
+    assert sourced(out / "b.env", "RAFTDJANGO_NODE_ID") == "b"
+    assert "SECRET" not in printed
+
+
+def test_a_secret_from_elsewhere_is_left_there(write: Write, out: Path, settings: Any) -> None:
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"SECRET": "what a file of the project holds"}
+    write()
+    assert "SECRET" not in (out / "a.env").read_text()
+
+
+def test_a_node_id_in_the_settings_is_pointed_out(write: Write, settings: Any) -> None:
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"NODE_ID": "b"}
+    assert "overrides RAFTDJANGO_NODE_ID" in write()
+
+
+def test_systemd_accepts_all_units(
+    write: Write, out: Path, tmp_path: Path, monkeypatch: Any
+) -> None:
+    ours = "type('Scheduler', (), {'__module__': 'raftdjango.celery.scheduler'})"
+    write("--celery", celery_app(tmp_path, "with_our_scheduler", ours, monkeypatch))
+    commands = re.findall(r"Command Line: \S+ (.*)", as_systemd_reads(out))
+    assert sorted(commands) == [
+        "-m celery -A with_our_scheduler beat --loglevel INFO",
+        "-m celery -A with_our_scheduler worker --loglevel INFO",
+        "-m gunicorn mysite.wsgi:application --workers 4 --bind 0.0.0.0:8000 --timeout 60",
+        "manage.py raftnode",
+    ]
+
+
+def test_systemd_reads_odd_paths_and_arguments_as_they_are(
+    write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
+) -> None:
+    program = tmp_path / "a b%h $c"
+    program.symlink_to(sys.executable)
+    monkeypatch.setattr(sys, "argv", [f"/srv/{ODD}/manage.py"])
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DATA_DIR": f"/var/{ODD}"}
+    settings.LOGGING = {"handlers": {"file": {"filename": "/var/log/my site/django.log"}}}
+    write("--name", "mysite", "--web", shlex.join([str(program), ODD, ";", ""]))
+    read = as_systemd_reads(out)
+    assert f"WorkingDirectory: /srv/{ODD}\n" in read
+    assert f"RequiresMountsFor: /var/{ODD} " in read
+    assert f"ReadWritePaths: /srv/mysite/data /var/{ODD} -" in read
+    assert " -/var/log/my site" in read
+    (line,) = re.findall(r'Command Line: (".*)', read)
+    # systemd turns $$ into $ only when it starts the command.
+    arguments = shlex.split(line.replace("\\$", "$").replace("\\`", "`"))
+    assert arguments[:3] == [str(program), ODD.replace("$", "$$"), ";"]
+
+
+def test_no_unit_is_guessed(
+    write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
+) -> None:
+    settings.ASGI_APPLICATION = "mysite.asgi.application"
+    app = celery_app(tmp_path, "with_another_scheduler", "'celery.beat:Scheduler'", monkeypatch)
+    printed = write("--celery", app)
+    assert "no unit for a web server" in printed
+    assert "every machine would send each periodic task" in printed
+    assert {each.stem for each in out.glob("*.service")} == {"mysite-raftnode", "mysite-celery"}
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_no_file_is_replaced(write: Write, out: Path, is_link: bool) -> None:
+    out.mkdir()
+    if is_link:
+        (out / "c.env").symlink_to(out / "elsewhere")
+    else:
+        (out / "c.env").write_text("mine")
+    with pytest.raises(CommandError, match=r"Nothing was written.* already has c\.env"):
+        write()
+    assert [each.name for each in out.iterdir()] == ["c.env"]
+    assert is_link or (out / "c.env").read_text() == "mine"
+
+
+def test_a_failure_leaves_no_file(write: Write, out: Path, monkeypatch: Any) -> None:
+    def fail_at_last(path: Path, *arguments: int, real: Any = os.open) -> int:
+        if path.name == "c.env":
+            raise OSError("No space left on device")
+        return real(path, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", fail_at_last)
+        with pytest.raises(CommandError, match=r"Nothing was written.*No space"):
+            write()
+    assert not list(out.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        (["--name", "../up"], "Give --name one of"),
+        (["--user", "two\nlines"], "Give --user one of"),
+        (["--user", ""], "should not run as root"),
+        (["--env", "NOT_SET_ANYWHERE"], "is not set"),
+        (["--web", "not-installed"], "which is not installed"),
+        (["--web", "sh 'open"], "as a shell takes it"),
+        (["--web", "sh 'two\nlines'"], "a unit file cannot hold"),
+        (["--celery", "not_installed"], "cannot be loaded"),
+    ],
+)
+def test_wrong_options(
+    write: Write, out: Path, options: list[str], said: str, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    with pytest.raises(CommandError, match=said):
+        write(*options)
+    assert not out.exists()
+
+
+def test_a_node_id_is_no_path(write: Write, out: Path, settings: Any) -> None:
+    settings.RAFTDJANGO = {"NODES": {"../a": NODES["a"]}}
+    with pytest.raises(CommandError, match="is invalid"):
+        write()
+
+
+@pytest.mark.parametrize(
+    ("quote", "arguments"),
+    [
+        (quoting.whole_value, ["/srv/a "]),
+        (quoting.whole_value, ["/srv/a\\"]),
+        (quoting.command_line, [["/srv/it's/python"]]),
+        (quoting.command_line, [["/srv/${a}/python"]]),
+        (quoting.assignment, ["A-B", ""]),
+        (quoting.assignment, ["A", "\udcff"]),
+    ],
+)
+def test_what_systemd_cannot_read_is_refused(quote: Any, arguments: list[Any]) -> None:
+    with pytest.raises(CommandRefused):
+        quote(*arguments)

@@ -108,7 +108,7 @@ class Peer:
         moved = tuple(address.rstrip("/") for address in addresses)
         if moved == self._addresses:
             return False
-        self._addresses, self.url = moved, moved[0]
+        self._addresses, self.url, self._has_logged = moved, moved[0], False
         self._failures = {key: was for key, was in self._failures.items() if key[1] in moved}
         return True
 
@@ -227,7 +227,11 @@ def _json(content: bytes) -> dict[str, Any]:
 
 
 def _unsigned_refusal(status: int, content: bytes) -> CallRefused:
-    detail = str(_json(content).get("detail", ""))[:500]
+    fields = _json(content)
+    if fields.get("code") == "bad_signature":
+        why = "it has another secret. Set the same RAFTDJANGO['SECRET'] on every node"
+        return CallRefused(f"http_{status}", why)
+    detail = str(fields.get("detail", ""))[:500]
     if status in BAD_GATEWAY and not detail:
         return CallRefused(UNREACHABLE, f"not reachable (its proxy answers {status})")
     if status == 400 and b"HTTPS" in content and not detail:

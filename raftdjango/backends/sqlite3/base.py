@@ -87,6 +87,7 @@ class ReplicatedDatabaseWrapperMixin:
                 raise OperationalError(missing) from error
             raise
         try:
+            self.database_file.pin(connection)
             self.replication.attach(connection)
             for pragma in self._init_pragmas():
                 self.replication.transaction.local.run(partial(connection.execute, pragma))
@@ -133,6 +134,7 @@ class ReplicatedDatabaseWrapperMixin:
     def _own_connection_cursor(self) -> ChunkedCursor:
         connection = self._chunk_pool.take()
         if connection is None:
+            self.database_file.refuse_if_lost()
             connection = self._connect(self.get_connection_params(), ReadOnlyConnection)
             connection.forbid_writes()
             for pragma in self._init_pragmas():

@@ -140,7 +140,7 @@ class Starter:
 
     def _spawn(self) -> bool:
         """Start the process, and hand it the lock. Return False if another worker was quicker."""
-        databases = self._checked_databases()
+        databases, python = self._checked_databases(), _python()
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if (running := FileLock.take(self._folder / RUNNING)) is None:
             return False
@@ -162,7 +162,7 @@ class Starter:
                 # The process forks and ends, so the worker has no child to wait for later. In a
                 # session of its own the node gets no Ctrl-C, and it keeps no pipe of ours open.
                 subprocess.run(  # noqa: S603
-                    [_python(), "-P", "-c", PROGRAM, self._folder],
+                    [python, "-P", "-c", PROGRAM, self._folder],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,

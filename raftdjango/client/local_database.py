@@ -44,9 +44,18 @@ def not_adopted(path: Path) -> str:
     """
     if not path.exists():
         return ""
-    with closing(connect_read_only(path)) as connection:
-        state = read_state(connection)
-        tables = project_tables_and_views(connection)
+    try:
+        with closing(connect_read_only(path)) as connection:
+            state = read_state(connection)
+            tables = project_tables_and_views(connection)
+    except sqlite3.OperationalError as error:
+        # Only an ordinary file has a rollback journal. A killed `raftctl adopt` may leave one.
+        if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_READONLY_ROLLBACK:
+            raise
+        return (
+            f"Database file {path} has an unfinished transaction and belongs to no cluster; "
+            f"nothing was changed in it. {_how_to_adopt(path)}"
+        )
     if not tables or (state is not None and state.applied_index):
         return ""
     shown = ", ".join(sorted(tables)[:5]) + (", ..." if len(tables) > 5 else "")

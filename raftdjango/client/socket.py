@@ -20,7 +20,7 @@ from raftdjango.client import pool
 from raftdjango.client.interface import INTERRUPTED, LockedOut, Outcome
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, not_served, other_user
-from raftdjango.client.starter import Starter, StartFailed
+from raftdjango.client.starter import Starter
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import VerdictKind, decode_command, decode_verdict
@@ -310,7 +310,7 @@ class SocketClient:
         began = time.monotonic()
         try:
             return time.monotonic() - began if self._starter.start() else 0.0
-        except StartFailed as failure:
+        except ClusterUnavailable as failure:
             if maybe_taken:
                 raise UnknownOutcome(str(failure).removeprefix(NOTHING_WRITTEN)) from failure
             raise

@@ -58,13 +58,6 @@ LOG_BYTES_MAX = 1024 * 1024
 """A start empties a log that is longer."""
 
 
-class StartFailed(ClusterUnavailable):
-    """No raftnode runs, and none could be started."""
-
-    def __init__(self, why: str) -> None:
-        super().__init__(f"Nothing was written: no raftnode could be started. {why}")
-
-
 def starter_for(alias: str) -> Starter | None:
     """Return the starter of the project's raftnode, or None if nothing may start by itself."""
     if raw_settings().get("NODES") or not IS_UNIX or waits_for_itself():
@@ -91,12 +84,12 @@ class Starter:
     def start(self) -> bool:
         """Start a node unless one runs, and wait until it serves. Return whether that took a wait.
 
-        Raise `StartFailed` with the node's own reason as soon as it has given up.
+        Raise `ClusterUnavailable` with the node's own reason as soon as it has given up.
         """
         try:
             return self._start()
         except OSError as error:
-            raise StartFailed(f"{error}. Start one yourself: manage.py raftnode") from error
+            raise _not_started(f"{error}. Start one yourself: manage.py raftnode") from error
 
     def start_after_crash(self) -> None:
         """Start a node if the last one has not ended in good order.
@@ -104,7 +97,9 @@ class Starter:
         After a power cut the database may lack the latest writes until a node has applied the log.
         """
         if read_report(self._folder).phase in {"serving", "stopping"} and self.is_idle():
-            with suppress(StartFailed):  # Reads go on, and the next write reports the reason.
+            with suppress(
+                ClusterUnavailable
+            ):  # Reads go on, and the next write reports the reason.
                 self.start()
 
     def _start(self) -> bool:
@@ -126,17 +121,17 @@ class Starter:
                 if claimed := claim(self._folder):
                     claimed.release()
             if time.monotonic() > deadline:
-                raise StartFailed(f"It is not ready after {START_S:g} s: see {self.log}.")
+                raise _not_started(f"It is not ready after {START_S:g} s: see {self.log}.")
             has_waited = True
             time.sleep(POLL_S)
         return has_waited
 
     def _raise_failure(self, report: Report) -> None:
         if report.phase == "failed":
-            raise StartFailed(report.failure)
+            raise _not_started(report.failure)
         if report.phase == "starting":
             lines = self.log.read_text(errors="replace").strip().splitlines() or ["nothing"]
-            raise StartFailed(f"It has ended, and its log {self.log} ends with: {lines[-1]}")
+            raise _not_started(f"It has ended, and its log {self.log} ends with: {lines[-1]}")
 
     def _spawn(self) -> bool:
         """Start the process, and hand it the lock. Return False if another worker was quicker."""
@@ -183,14 +178,18 @@ class Starter:
             databases[group_of(alias)] = path = database_path(alias)
             with suppress(sqlite3.Error):  # The node has more to say about an unreadable file.
                 if problem := database_folder_problem(alias, path) or not_adopted(path):
-                    raise StartFailed(problem)
+                    raise _not_started(problem)
         if self._folder.exists() and self._folder.stat().st_uid != os.geteuid() == 0:
-            raise StartFailed(
+            raise _not_started(
                 f"This process runs as {this_user()}, and would leave files in {self._folder} that "
                 f"its owner {owner_of(self._folder)} cannot use: {RUN_AS_ONE}, or start one "
                 "yourself: manage.py raftnode"
             )
         return databases
+
+
+def _not_started(why: str) -> ClusterUnavailable:
+    return ClusterUnavailable(f"Nothing was written: no raftnode could be started. {why}")
 
 
 def _python() -> str:
@@ -199,6 +198,6 @@ def _python() -> str:
     for path in (Path(sys.executable or ""), Path(sys.prefix, "bin", name)):
         if path.name.lower().startswith("python") and path.is_file():
             return str(path)
-    raise StartFailed(
+    raise _not_started(
         f"This program has no {name} to run it with. Start one yourself: manage.py raftnode"
     )

@@ -17,7 +17,7 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.client.socket import NotRunning
-from raftdjango.client.starter import StartFailed, starter_for
+from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
 from raftdjango.file_permissions import RUN_AS_ONE
@@ -97,13 +97,18 @@ def get_status(alias: str, *, timeout_s: float, may_start: bool = False) -> dict
         if may_start:
             with suppress(NotRunning):
                 return client.status(timeout_s=timeout_s)
-            if starter := starter_for(alias):
-                starter.start()
+            _start_node(alias)
         return client.status(timeout_s=timeout_s)
-    except StartFailed as error:
-        raise Unreachable(str(error)) from error
     except (ReplicationError, OSError) as error:
         raise Unreachable(_why_unreachable(error)) from error
+
+
+def _start_node(alias: str) -> None:
+    try:
+        if starter := starter_for(alias):
+            starter.start()
+    except ReplicationError as error:
+        raise Unreachable(str(error)) from error
 
 
 def _why_unreachable(error: Exception) -> str:

@@ -20,8 +20,10 @@ import pytest
 from django.test import override_settings
 
 from raftdjango.client import starter
+from raftdjango.client.local_database import not_adopted
 from raftdjango.client.on_demand_files import RUNNING, claim, is_locked, on_demand_port, read_report
 from raftdjango.conf import Settings
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.sole_member import check_logs
 from raftdjango.node.startup import open_group
@@ -254,10 +256,10 @@ def test_a_start_that_fails_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyP
     start = starter.Starter(Settings(data_dir=tmp_path), "default").start
     monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")  # Its environment has a Python.
     monkeypatch.setattr(starter, "PROGRAM", "import missing")
-    with pytest.raises(starter.StartFailed, match="ends with: ModuleNotFoundError: No module"):
+    with pytest.raises(ClusterUnavailable, match="ends with: ModuleNotFoundError: No module"):
         start()
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
-    with pytest.raises(starter.StartFailed, match=r"no python3\.\d+ to run it with"):
+    with pytest.raises(ClusterUnavailable, match=r"no python3\.\d+ to run it with"):
         start()
     assert not is_locked(tmp_path / RUNNING)
 
@@ -308,3 +310,15 @@ def test_adopting_survives_a_kill_at_every_step(project: Project) -> None:
         open_group(settings, "default", project.database).close()
         assert project.rows() == 1
     assert point > 7
+
+
+def test_a_file_that_was_left_half_replaced_names_the_command(
+    project: Project, tmp_path: Path
+) -> None:
+    project.make_ordinary()
+    with closing(sqlite3.connect(project.database, isolation_level=None)) as connection:
+        connection.executescript(
+            "PRAGMA cache_size = 1; BEGIN; INSERT INTO note (text) VALUES (zeroblob(1000000))"
+        )
+        shutil.copytree(project.folder, tmp_path, dirs_exist_ok=True)
+    assert "manage.py raftctl adopt" in not_adopted(tmp_path / "db.sqlite3")

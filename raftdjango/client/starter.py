@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.in_raftnode import waits_for_itself
 from raftdjango.client.local_database import not_adopted
+from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
 from raftdjango.client.on_demand_files import (
     CLAIM,
     LOG,
@@ -91,15 +92,16 @@ class Starter:
         except OSError as error:
             raise _not_started(f"{error}. Start one yourself: manage.py raftnode") from error
 
-    def start_after_crash(self) -> None:
-        """Start a node if the last one has not ended in good order.
+    def catch_up(self, database: Path) -> None:
+        """Start a node if the database may lack writes that are in the log.
 
-        After a power cut the database may lack the latest writes until a node has applied the log.
+        That is so if the file was deleted, or after a power cut while a node ran.
         """
-        if read_report(self._folder).phase in {"serving", "stopping"} and self.is_idle():
-            with suppress(
-                ClusterUnavailable
-            ):  # Reads go on, and the next write reports the reason.
+        if is_nearly_empty(database) and awaits_its_data(self._folder, database):
+            self.start()
+        elif read_report(self._folder).phase in {"serving", "stopping"} and self.is_idle():
+            # Reads go on if the start fails, and the next write reports the reason.
+            with suppress(ClusterUnavailable):
                 self.start()
 
     def _start(self) -> bool:

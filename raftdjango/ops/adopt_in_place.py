@@ -36,7 +36,7 @@ from raftdjango.node.healing.aside import is_lost
 from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.recover import _start_new_cluster
+from raftdjango.ops.recover import start_new_cluster
 from raftdjango.systems import IS_UNIX, NEEDS_UNIX
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ def adopt_in_place(alias: str, progress: Callable[[int, int], None]) -> Adopted:
         _make_cluster_database(work / "new", work / "prepared", live, group)
         _lock_others_out(live, database, version)
         original = _keep_original(file, database)
-        old_log = _start_new_cluster(settings, group, work / "new")
+        old_log = start_new_cluster(settings, group, work / "new")
         _replace_content(live, work / "new")
     return Adopted(database, original, old_log)
 
@@ -131,7 +131,7 @@ def _make_cluster_database(
     """Make the database that a new cluster has after it has restored the prepared file."""
     with closing(_connect(path)) as empty:
         match_pages(live, empty)
-    # `_start_new_cluster` will put in the cluster's id and its member.
+    # `start_new_cluster` will put in the cluster's id and its member.
     bodies: list[Body] = [
         FormCluster(os.urandom(16), group, ()),
         RaiseLevel(LEVEL),

@@ -169,7 +169,7 @@ def recover(surviving: SurvivingState) -> Path | None:
     settings, group = get_settings(), group_of(surviving.alias)
     try:
         _apply_whole_log(settings.group_dir(group), surviving.database)
-        return _start_new_cluster(settings, group, surviving.database)
+        return start_new_cluster(settings, group, surviving.database)
     except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
         raise CommandRefused(
             gettext(
@@ -244,7 +244,7 @@ def _apply_whole_log(group_dir: Path, database: Path) -> None:
         apply_log(applier, log, log.last_index)
 
 
-def _start_new_cluster(settings: Settings, group: str, database: Path) -> Path | None:
+def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | None:
     """Replace the group's folder by one for a cluster of one, and return where the old one is now.
 
     The new log begins after the database's applied index.

@@ -200,17 +200,19 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
     assert first.call("write() or count()") == 2
 
     # A power cut takes the latest writes from the database, but not from the log.
-    os.kill(project.pid(), signal.SIGKILL)
-    first.kill()
-    first.wait()
+    with closing(sqlite3.connect(project.database)) as connection:
+        connection.execute("VACUUM INTO ?", [str(project.folder / "older")])
+    assert first.call("write() or connections.close_all()") is None
     second.call("connections.close_all()")
+    os.kill(project.pid(), signal.SIGKILL)
     wait_until(lambda: not project.is_running(), "the end of the node")
     for file in project.folder.glob("db.sqlite3*"):
         file.unlink()
-    assert second.call("count()") == 2
+    (project.folder / "older").rename(project.database)
+    assert second.call("count()") == 3
 
     # Starting afresh while the node still runs.
-    second.call("connections.close_all()")
+    second.call("write() or connections.close_all()")
     with (project.data_dir / RUNNING).open() as old:
         shutil.rmtree(project.data_dir)
         for file in project.folder.glob("*.sqlite3*"):

@@ -140,9 +140,9 @@ def replication_of(connection: Any) -> Replication:
 
 
 def catch_up(alias: str) -> None:
-    """Before a connection reads, have a node that starts on demand mend what a crash has left."""
+    """Before a connection reads, have a node that starts on demand bring the file up to date."""
     if alias not in substitutes and (starter := starter_for(alias)):
-        starter.start_after_crash()
+        starter.catch_up(database_path(alias))
 
 
 def check_installed(alias: str) -> None:

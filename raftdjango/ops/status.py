@@ -236,7 +236,7 @@ def _peer_health(status: Mapping[str, Any], row: Mapping[str, Any], silent_ms: i
 
 
 def connection_warnings(status: Mapping[str, Any]) -> list[str]:
-    """Return what is wrong with this node's certificate, and with its calls to other nodes."""
+    """Return what is wrong with this node's certificate, and with the nodes that it meets."""
     settings, node = get_settings(), status.get("node")
     try:
         own = ServerCertificate(settings).validity().warning() if settings.speaks_tls else ""
@@ -244,7 +244,8 @@ def connection_warnings(status: Mapping[str, Any]) -> list[str]:
         own = str(error).rstrip(".")
     # Without a leader, the reason why the node is not ready has the same text.
     reason, faults = status.get("not_ready_reason") or "", status.get("peer_faults") or {}
-    return ([f"{node}: {own}."] if own else []) + [
+    warnings = own, status.get("other_cluster")
+    return [f"{node}: {each}." for each in warnings if each and each != reason] + [
         gettext("%(node)s calls %(peer)s %(fault)s.") % {"node": node, "peer": peer, "fault": fault}
         for peer, fault in faults.items()
         if fault not in reason

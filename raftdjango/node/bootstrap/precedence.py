@@ -49,7 +49,8 @@ def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts) -> str:
         f"service, since {why_precedes(staying, yielding) or 'it did when they met'}; {wiped} "
         "takes no writes. "
     )
-    if not yielding.has_leader:
+    is_alone = len(yielding.names) == 1 and yielding.has_tables
+    if not yielding.has_leader and not is_alone:
         text += (
             f"But {yielding.url} has no leader and may be behind, so first see what the other "
             f"members of {wiped} say, if any are left. "

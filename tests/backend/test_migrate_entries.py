@@ -6,10 +6,11 @@ import importlib
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from io import StringIO
 from unittest import mock
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import IntegrityError, connection, migrations, models
 from django.db.models import F
 from django.test import TransactionTestCase
@@ -138,6 +139,20 @@ class TestBackfills(MigrationTestCase):
         updates = [migrations.RunSQL(f"UPDATE backend_booking SET {each}") for each in changes]
         assert self.are_statements(*updates) == [False] * 5 * len(changes)
 
+    def test_the_time_and_columns_named_like_functions_do_not_matter(self) -> None:
+        raw("CREATE TABLE visit (id INTEGER PRIMARY KEY, date TEXT, sign TEXT)")
+        self.addCleanup(raw, "DROP TABLE visit")
+        raw("INSERT INTO visit (sign) VALUES ('a'), ('b'), ('c')")
+        changes = (
+            "date = sign",
+            "sign = reverse(sign)",
+            "sign = sign REGEXP 'a'",
+            "date = STRFTIME('%Y-%m-%d %H:%M:%f', 'NOW')",
+        )
+        updates = [migrations.RunSQL(f"UPDATE visit SET {each}") for each in changes]
+        assert self.are_statements(*updates) == [True, *[False] * 6, True]
+        assert raw("SELECT count(DISTINCT date) FROM visit WHERE date > '2000'") == [(1,)]
+
     def test_a_table_with_a_trigger_travels_as_rows(self) -> None:
         raw(
             "CREATE TRIGGER total AFTER UPDATE ON backend_booking "
@@ -148,6 +163,31 @@ class TestBackfills(MigrationTestCase):
             self.are_statements(migrations.RunSQL("UPDATE backend_booking SET amount = 9"))
         )
         assert Account.objects.get().balance == 5
+
+
+class TestFullDisk(MigrationTestCase):
+    def test_an_insert_does_not_follow_a_trial_that_has_ended_the_transaction(self) -> None:
+        resource = pytest.importorskip("resource")
+        limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+        self.addCleanup(resource.setrlimit, resource.RLIMIT_FSIZE, limits)
+
+        def fill_disk_during_trial(sql: str) -> None:
+            size = 100_000 if "raftdjango_source" in sql else limits[0]
+            resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
+
+        Account.objects.bulk_create(Account(name=str(n)) for n in range(60))
+        insert = migrations.RunSQL(
+            "INSERT INTO backend_booking (account_id, amount, note) SELECT n, 0, substr(long, 1, 9)"
+            " FROM (SELECT DISTINCT id + 0 AS n, hex(zeroblob(50000)) AS long FROM backend_account)"
+        )
+        connection.connection.set_trace_callback(fill_disk_during_trial)
+        self.addCleanup(connection.close)
+        said = StringIO()
+        with self.migration(insert), pytest.raises(CommandError, match=r"rolled back.*disk"):
+            call_command("migrate", "sessions", verbosity=0, stderr=said)
+        assert "trying again" not in said.getvalue()
+        assert raw(RECORDED) == [(0,)]
+        assert not Booking.objects.exists()
 
 
 class TestFork(MigrationTestCase):

@@ -7,12 +7,11 @@ effect cannot depend on the order in which a node's query plan visits the rows.
 
 from __future__ import annotations
 
-import sqlite3
 from functools import lru_cache
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.sql.pinning import unpinnable
+from raftdjango.sql.pinning import PINNED_FUNCTIONS, unpinnable
 from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
 
 if TYPE_CHECKING:
@@ -28,6 +27,8 @@ _BY_ORDER = frozenset(
 )
 """Random numbers are drawn in the order of the visits, and nodes may number rows differently."""
 _COLLATIONS = frozenset({"binary", "nocase", "rtrim"})
+_OPERATORS = frozenset({"LIKE", "GLOB", "REGEXP"})
+"""SQLite calls the functions of these names."""
 
 
 class _Change(NamedTuple):
@@ -35,8 +36,8 @@ class _Change(NamedTuple):
 
     table: str
     assigned: frozenset[str]
-    names: frozenset[str]
-    """All its words and names. These and the assigned columns are in lower case."""
+    calls: frozenset[str]
+    """The functions and collations that it may use. These and the columns are in lower case."""
     count_sql: str
     """A query for the number of its rows, up to a limit that is the last parameter."""
     skipped: int
@@ -59,15 +60,14 @@ def is_backfill(local: LocalTransaction, statement: UserStatement) -> bool:
     if (
         unique & change.assigned
         or spec.name in capture.project.uncaptured
-        or connection.overrides(change.names | _COLLATIONS)
-        or ("like" in change.names and connection.is_customised)
+        or connection.overrides(change.calls | _COLLATIONS)
+        or ("like" in change.calls and connection.is_customised)
     ):
         return False
-    try:
+    found = 0
+    with local.trial():
         parameters = (*(params or ())[change.skipped :], ROWS_MIN)
         ((found,),) = connection.rows(change.count_sql, parameters)
-    except sqlite3.Error:
-        return False  # Executing it will show the error.
     return bool(found >= ROWS_MIN)
 
 
@@ -93,9 +93,18 @@ def _parse(sql: str) -> _Change | None:
     return _Change(
         table.unquoted,
         assigned,
-        names,
+        _calls(rest) - PINNED_FUNCTIONS,  # The entry gives these the same time on every node.
         f"SELECT count(*) FROM (SELECT 1 FROM {table.text} {condition} LIMIT ?)",
         sum(token.kind is TokenKind.PARAMETER for token in rest[:where]),
+    )
+
+
+def _calls(tokens: list[Token]) -> frozenset[str]:
+    parts = [NO_TOKEN, *tokens, NO_TOKEN]
+    return frozenset(
+        token.unquoted.lower()
+        for before, token, behind in zip(parts, parts[1:], parts[2:], strict=False)
+        if before.symbol == "COLLATE" or behind.symbol == "(" or token.symbol in _OPERATORS
     )
 
 

@@ -192,6 +192,19 @@ class LocalTransaction:
                 self._was_interrupted = True
                 self.connection.interrupt()
 
+    @contextmanager
+    def trial(self) -> Iterator[None]:
+        """Ignore the error of a query that looks ahead at a write, which will report it itself.
+
+        But after a disk error SQLite may have rolled the transaction back, and would then commit
+        that write to the local file.
+        """
+        try:
+            yield
+        except sqlite3.Error:
+            if not self.connection.in_transaction:
+                raise
+
     def run(self, execute: Callable[[], Any]) -> None:
         """Execute a statement, with capture triggers on every table that it writes."""
         with self.connection.lock, self.guard.statement():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -92,8 +92,8 @@ def refuse_huge_select(statement: UserStatement, local: LocalTransaction, bytes_
                 if (left := left - row_bytes) < 0:
                     raise too_large(bytes_max)
 
-    with suppress(sqlite3.OperationalError, sqlite3.ProgrammingError):
-        local.run(measure)  # If the query fails, the statement itself will report that.
+    with local.trial():
+        local.run(measure)
 
 
 @lru_cache(maxsize=256)

@@ -114,7 +114,9 @@ class Command(migrate.Command):
                 ):
                     return super().handle(*args, **options)
             except TransactionConflict as error:
-                if attempt == ATTEMPTS or replication.proposer.commits != self._commits:
+                # If SQLite has rolled back, as on a full disk, it would only do so again.
+                is_last = attempt == ATTEMPTS or isinstance(error.__cause__, sqlite3.Error)
+                if is_last or replication.proposer.commits != self._commits:
                     raise
                 self.stderr.write(AGAIN.format(error=error))
             except KeyboardInterrupt:

@@ -120,9 +120,15 @@ def test_every_block_of_the_page(network: Network) -> None:
     assert "Traceback" not in raftnodes[2].stop()
     await_site(network, {"n1", "n2"}, ["kept"])
     assert "Traceback" not in webs[1].stop() + raftnodes[1].stop()
+    ready = f"http://{first.address}:7001/raft/v1/health/ready"
+    raftnodes[0].wait_for(lambda: network.request(ready)[0] == 503, "the loss of the leader")
+    # A new HAProxy acts on each server's first check, and checks `reads/n3` last.
+    haproxy.kill()
+    wait_until(lambda: network.request(SITE)[0] == 0, "port 80 to be free")
+    haproxy = start_load_balancer(network, balancer)
+    down = {"ready/n1", "reads/n3"}
     haproxy.wait_for(
-        lambda: re.findall(r"ready/n1 is (UP|DOWN)", haproxy.log.read_text())[-1:] == ["DOWN"],
-        "the load balancer to notice that no machine is ready",
+        lambda: down <= set(re.findall(r"(\S+) is DOWN", haproxy.log.read_text())), "all checks"
     )
     await_site(network, {"n1"}, ["kept"])
 

@@ -122,7 +122,9 @@ def test_systemd_reads_odd_paths_and_arguments_as_they_are(
     program.symlink_to(sys.executable)
     monkeypatch.setattr(sys, "argv", [f"/srv/{ODD}/manage.py"])
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DATA_DIR": f"/var/{ODD}"}
-    settings.LOGGING = {"handlers": {"file": {"filename": "/var/log/my site/django.log"}}}
+    # Newer versions of Django would open the file if the fixture `settings` did this.
+    logging = {"handlers": {"file": {"filename": "/var/log/my site/django.log"}}}
+    monkeypatch.setattr(project.settings, "LOGGING", logging)
     write("--name", "mysite", "--web", shlex.join([str(program), ODD, ";", ""]))
     read = as_systemd_reads(out)
     assert f"WorkingDirectory: /srv/{ODD}\n" in read

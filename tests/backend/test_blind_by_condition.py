@@ -9,7 +9,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django.db import IntegrityError, connection, connections
+from django.db import IntegrityError, OperationalError, connection, connections
 from django.db.models import (
     BigIntegerField,
     Case,
@@ -32,8 +32,11 @@ from django.test.utils import isolate_apps
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftdjango.applier import Gate
 from raftdjango.backends.sqlite3.large_deletes import DELETED_ROWS_MIN
 from raftdjango.exceptions import TransactionConflict
+from raftdjango.node.stuck.rejection import BY_OPERATOR
+from raftdjango.testing.cluster import InProcessCluster
 from tests.backend.blind_models import Everything, NamedKey, Place, Visit
 from tests.backend.blind_support import both_ways, committed, never_blind, overtake
 from tests.backend.helpers import elsewhere, raw
@@ -435,3 +438,26 @@ def test_keys_that_a_collation_makes_equal_count_once(model_of):
     odd = model_of(columns, CharField(primary_key=True)).objects
     odd.create(id="a")
     assert odd.filter(pk__in=["a", "A"]).update(other=1) == 1
+
+
+def test_a_change_that_the_nodes_have_rejected_is_not_sent_again(model_of, monkeypatch):
+    odd = model_of("id integer PRIMARY KEY, other integer", IntegerField(primary_key=True)).objects
+    odd.create(id=1, other=1)
+    applier = InProcessCluster.of(str(connection.settings_dict["NAME"])).applier
+    monkeypatch.setattr(applier, "gate", Gate({applier.state.applied_index + 1: BY_OPERATOR}))
+    with pytest.raises(OperationalError, match="an operator rejected it"):
+        odd.filter(other__gt=0).update(other=2)
+    assert odd.get().other == 1
+
+
+def test_a_short_statement_that_is_nested_too_deeply_never_reaches_the_nodes(model_of):
+    """Before 3.46, SQLite's parser has a stack of 100. The nodes' SQL is one level deeper."""
+    odd = model_of("id integer PRIMARY KEY, other integer", IntegerField(primary_key=True)).objects
+    odd.create(id=1, other=1)
+    value = F("other")
+    for _ in range(40):
+        value = 0 + value
+        try:
+            assert odd.update(other=value) == 1
+        except OperationalError as error:
+            assert str(error) == "parser stack overflow"

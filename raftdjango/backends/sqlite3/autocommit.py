@@ -42,9 +42,10 @@ KEYS_LEVEL = 2
 """From this format level on, the applier can choose the keys of inserted rows."""
 SQLITES_OWN = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
 """The functions and collations that a condition may use, if the project has not replaced them."""
-SHORT_SQL_MAX = 400
-"""A longer condition may be nested too deeply for SQLite, so the worker compiles it first."""
+COMPILED_MAX = 256
 
+_REJECTED = "Nothing was written"
+"""How the verdict begins on an entry that all nodes have rejected. It must not be sent again."""
 _TARGET = re.compile(rf"(INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})")
 """How Django begins a write. Statements in any other spelling are executed by the worker."""
 
@@ -58,6 +59,8 @@ class BlindWriter:
         self._proposer = proposer
         self._tables: dict[tuple[str, str], BlindTable | None] = {}
         """The results of `_read_table` under the present schema, by verb and quoted name."""
+        self._compiled: set[str] = set()
+        """The latest statements of `ChangeWhere` operations that SQLite has accepted."""
         local.capture.on_specs_forgotten = self._tables.clear
 
     def send(
@@ -82,8 +85,10 @@ class BlindWriter:
             return verdict.message == "schema" and self.send(statement, schema_version)
         if verdict.kind is VerdictKind.CONFLICT and verdict.message == "schema":
             return False
-        if verdict.kind is VerdictKind.OPERATIONAL_ERROR and not isinstance(
-            operations[0], BlindInsert
+        if (
+            verdict.kind is VerdictKind.OPERATIONAL_ERROR
+            and not isinstance(operations[0], BlindInsert)
+            and not verdict.message.startswith(_REJECTED)
         ):
             # The appliers cannot read a row with text that is not UTF-8, but a transaction can.
             return False
@@ -162,12 +167,21 @@ class BlindWriter:
         ):
             return None
         operation = change_where(table, statement.sql, statement.params)
-        if operation is not None and len(statement.sql) > SHORT_SQL_MAX:
+        return operation if operation is not None and self._compiles(table, operation) else None
+
+    def _compiles(self, table: BlindTable, operation: ChangeWhere) -> bool:
+        """Return whether SQLite accepts the SQL. If that is nested too deeply, it stops the nodes."""
+        verb = "UPDATE" if operation.columns else "DELETE FROM"
+        sql = f"{verb} {table.quoted_name} {operation.sql}"
+        if sql not in self._compiled:
             try:
-                self._local.explainer.program(statement.sql, statement.params)
+                self._local.explainer.program(sql, operation.parameters)
             except sqlite3.Error:
-                return None  # Executing it will show the error.
-        return operation
+                return False  # Executing it will show the error, if it has one as it was written.
+            if len(self._compiled) >= COMPILED_MAX:
+                self._compiled.clear()
+            self._compiled.add(sql)
+        return True
 
     def _inserts(self, table: BlindTable, statement: UserStatement) -> tuple[BlindInsert, ...]:
         insert, params, spec = read_insert(statement.sql), statement.params, table.spec

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import marshal
+import os
 import re
 import subprocess
 import sys
@@ -58,11 +59,13 @@ class _Child:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
+        self._owner = os.getpid()
 
     def search(self, pattern: str, text: str) -> bool | None:
         """Return the result, or None if the child has failed, which must not change a verdict."""
         request = marshal.dumps((pattern, text))
         with self._lock:
+            self._forget_inherited()
             with suppress(OSError):
                 process = self._process = self._process or subprocess.Popen(  # noqa: S603
                     [sys.executable, "-I", "-S", "-c", _CHILD],
@@ -81,11 +84,17 @@ class _Child:
 
     def end(self) -> None:
         """End the child, if there is one."""
+        self._forget_inherited()
         if (process := self._process) is not None:
             self._process = None
             process.kill()
             with suppress(OSError), process:
                 pass  # Leaving the block closes the pipes, and waits.
+
+    def _forget_inherited(self) -> None:
+        # Forked processes that shared the pipes would read each other's answers.
+        if self._owner != os.getpid():
+            self._process, self._owner = None, os.getpid()
 
 
 _child = _Child()

@@ -50,6 +50,18 @@ def test_a_child_that_is_killed_changes_no_result():
     assert (regexp(WORDS, "two words"), regexp(WORDS, "no!")) == (True, False)
 
 
+def test_a_forked_process_does_not_share_the_child(monkeypatch):
+    """Django's parallel tests fork after they have migrated."""
+    assert regexp(WORDS, "before")
+    inherited = module._child._process
+    monkeypatch.setattr(module.os, "getpid", lambda: -1)
+    assert regexp(WORDS, "after")
+    assert module._child._process is not inherited
+    module._child.end()
+    with inherited:
+        assert inherited.poll() is None
+
+
 def test_other_threads_run_during_a_search():
     """The search is over only when this thread has ended it, by killing the child."""
     regexp(WORDS, "start")

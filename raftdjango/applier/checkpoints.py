@@ -48,7 +48,9 @@ class Checkpoints:
         self.wait()
         self.allow_at_commit(allowed=False)
         yield
-        self._thread = start_checkpoint(self._connection, remove)
+        # The transaction is committed, so it must not fail because no thread can be started.
+        with suppress(RuntimeError):
+            self._thread = start_checkpoint(self._connection, remove)
 
     def make_room(self) -> None:
         """Before a transaction that may be large, finish what the background thread has begun.

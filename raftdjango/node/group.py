@@ -157,7 +157,7 @@ class Group:
             self._loop,
             members=opened.read_members,
             on_applied=self._on_applied,
-            on_fault=lambda error: self.damage.on_applier_fault(error),
+            on_fault=self._on_applier_fault,
             name=f"raft-apply-{state.name}",
             now=state.now,
         )
@@ -438,6 +438,7 @@ class Group:
         while not await asyncio.to_thread(self.applier.join, POLL_S):
             if stop.is_set():
                 return False
+            self.opened.applier.interrupt()  # Its entry may never end.
         await asyncio.to_thread(self.opened.applier.finish_checkpoint)
         self.opened.connection.close()
         return True
@@ -475,6 +476,10 @@ class Group:
         state.level = batch.level
         self.locks.on_applied()
         self.raft_loop.applied(batch.last_index)
+
+    def _on_applier_fault(self, error: BaseException) -> None:
+        if not self._closed:  # Otherwise `wait_for_database` has interrupted it.
+            self.damage.on_applier_fault(error)
 
     def _on_role(self, change: RoleChanged) -> None:
         state = self.state
@@ -539,6 +544,7 @@ class Group:
         state = self.state
         status = state.core.status(monotonic_ms())
         self._facts.send(status)
+        self._facts.check_leader(status, self.opened.settings.election_timeout_ms)
         if state.role is Role.LEADER and self.bootstrap.is_complete and not state.stopping:
             self._levels.lead([each.id for each in status.members if each.id != state.node_id])
             self.membership.lead(status)

@@ -97,6 +97,7 @@ def test_it_goes_on_by_itself_and_loses_nothing(
     status = own.status(timeout_s=NODE_TIMEOUT_S)
     assert not status["ready"]
     assert status["not_ready_reason"].startswith(says)
+    wait_until(lambda: not cluster.status(name)["may_serve_reads"], "it to know that it is stale")
     assert cluster.leader([each for each in cluster.names if each != name]) != name
 
     disk.make_room()

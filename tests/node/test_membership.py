@@ -519,6 +519,22 @@ def test_an_observer_has_the_data_and_no_vote(tmp_path: Path) -> None:
     on_machines(tmp_path, scenario)
 
 
+def test_an_observer_notices_an_outage(tmp_path: Path) -> None:
+    async def scenario(machines: Machines) -> None:
+        await formed(machines, "n1")
+        await join(machines, "n2", observer=True)
+        await until(lambda: status(machines, "n2")["ready"])
+        await machines.stop("n1")
+        machines.nodes["n2"].groups[GROUP].state.outage_s = 0
+        await until(lambda: status(machines, "n2")["read_only"])
+        assert not status(machines, "n2")["ready"]
+        assert status(machines, "n2")["may_serve_reads"]
+        await machines.start("n1", nodes={"n1": machines.urls["n1"]})
+        await until(lambda: status(machines, "n2")["ready"])
+
+    on_machines(tmp_path, scenario)
+
+
 def test_an_observer_with_a_damaged_log_returns_as_one_unless_it_was_removed(
     tmp_path: Path,
 ) -> None:

@@ -104,7 +104,7 @@ class Readiness:
             return f"the database's write lock is held by {holder}"
         if roster.is_left_out:
             return roster.left_out + state.join_refusal
-        if status.leader is None:
+        if status.leader is None or state.is_read_only:
             return self._no_leader()
         if not state.cluster_id:
             return "the cluster has not formed yet"
@@ -122,7 +122,7 @@ class Readiness:
             return False
         if state.applier_fault or state.disk_full:
             return not self._is_left_behind()
-        return state.leader is None or not self.not_ready_reason()
+        return state.leaderless_since is not None or not self.not_ready_reason()
 
     def _no_leader(self) -> str:
         if faults := self.peer_faults():

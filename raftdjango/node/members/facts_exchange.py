@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.state import GroupState
 
+FACTS_MS = 1000
+"""How often the leader sends its facts."""
+
 
 class FactsExchange:
     """Sends and receives the `MemberFacts` of one group. Used only on the event loop."""
@@ -80,6 +83,19 @@ class FactsExchange:
             others = [member.id for member in status.members if member.id != state.node_id]
             for member in others if state.leader is None else [state.leader]:
                 self._send(member, MemberFacts(term=state.term, level=LEVEL))
+
+    def check_leader(self, status: Status, election_timeout_ms: int) -> None:
+        """On a member without a vote, note since when the leader has been silent.
+
+        Such a member has no election timer, so its core never forgets a leader.
+        """
+        state = self._state
+        if state.leader is None:
+            return
+        _, age_ms = self._leader_facts.under(status, monotonic_ms()) or (None, state.role_age_ms)
+        is_silent = age_ms > FACTS_MS + 2 * election_timeout_ms
+        is_voter = state.node_id in status.membership.voters
+        state.leaderless_since = state.now() - age_ms / 1000 if is_silent and not is_voter else None
 
     def receive(self, sender: str, facts: MemberFacts) -> None:
         """Act on the facts that another node has sent."""

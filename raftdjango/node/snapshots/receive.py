@@ -27,7 +27,7 @@ import requests
 from raftcore.codec import decode_snapshot_meta
 from raftcore.errors import Malformed
 from raftcore.starting import align
-from raftdjango.applier import Applier, EnvironmentFault, open_database
+from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
 from raftdjango.applier.database import remove_database
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.damage_report import drop_damage_report
@@ -47,6 +47,7 @@ from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.startup import open_log
 from raftdjango.node.startup_checks import forget_stop_index
+from raftdjango.node.stuck.decision import rejections_in
 from raftdjango.node.transport.calls import CallRefused, Peer, PostClient, describe_failure
 from raftdjango.node.transport.signing import SignatureRefused, Signer
 from raftdjango.node.transport.transport import copy_path, members_path
@@ -267,6 +268,7 @@ class SnapshotReceiver:
             try:
                 applier = Applier(copy)
                 applier.prepare()
+                applier.gate = Gate(rejections_in(log, applier.state.applied_index))
                 apply_log(applier, log, last)
             except EnvironmentFault as fault:
                 logger.warning("The copy cannot catch up with %s: %s", self._database, fault)

@@ -143,7 +143,7 @@ class Rejection:
             self._append(Barrier())  # Only an entry with a later time releases the sender.
         if not report.is_answer:
             self._send(sender, self._own_report(report.index, is_answer=True))
-        if report.progress == StuckEntry.APPLIED and report.index == self._stuck_index:
+        if report.progress == StuckEntry.APPLIED and report.index == self._reported_index:
             self.applied_elsewhere = report.index
             self._handle_error()
         self._promise_if_all_failed()
@@ -160,7 +160,7 @@ class Rejection:
 
     def tick(self) -> None:
         """Repeat reports, and follow the log while there is a promise."""
-        if not self._stuck_index:
+        if not self._reported_index:
             return
         now = self._state.now()
         if now >= self._report_at:
@@ -206,6 +206,12 @@ class Rejection:
         return self._applier.state.applied_index + 1 if self._error else self._long_entry.index
 
     @property
+    def _reported_index(self) -> int:
+        """The entry about which this node asks the others, or 0. A full log stops it, too."""
+        state = self._state
+        return self._stuck_index or (state.applied_index + 1 if state.disk_full else 0)
+
+    @property
     def _is_first_attempt(self) -> bool:
         """Whether the entry itself has stopped the applier, and no earlier run has applied it."""
         error = self._error
@@ -238,7 +244,7 @@ class Rejection:
 
     def _report(self) -> None:
         self._report_at = self._state.now() + REPORT_S
-        report = self._own_report(self._stuck_index)
+        report = self._own_report(self._reported_index)
         for member in self._members():
             if member != self._state.node_id:
                 self._send(member, report)
@@ -343,16 +349,16 @@ class Rejection:
                 return  # The disk is full, so the next tick tries again.
             self._is_decision_saved, self._stopped_at = True, state.now()
             _log_decision(state.name, promise.index, decision.reason)
-        is_at_entry = (self._applier.current or (0,))[0] == promise.index
-        if is_at_entry and not state.disk_full and state.now() > self._stopped_at + INTERRUPT_S:
+        has_stopped = self._error or state.applier_fault
+        if has_stopped or (self._applier.current or (0,))[0] != promise.index:
+            self._reopen()
+        elif state.now() > self._stopped_at + INTERRUPT_S:
             self._fail_node(
                 f"Group {state.name} cannot interrupt its work on entry {promise.index}, so the "
                 "raftnode ends. Start it again."
             )
-        elif is_at_entry and not self._error:
-            self._applier.interrupt()
         else:
-            self._reopen()
+            self._applier.interrupt()
 
 
 def _progress_name(report: StuckEntry | None) -> str:

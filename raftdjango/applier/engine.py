@@ -21,6 +21,7 @@ from raftdjango.applier import restoring
 from raftdjango.applier.checkpoints import LONG_S, Checkpoints
 from raftdjango.applier.commit_groups import CommitGroup, commit_groups
 from raftdjango.applier.errors import (
+    Locked,
     OutOfOrder,
     TransactionLost,
     environment_fault,
@@ -308,7 +309,12 @@ class Applier:
             applier.prepare()
             applied = list(applier._apply_group(group))
             self.gate.before_commit(entry.index)
-            restoring.copy_into(self._connection, new, self._lock.waiting, self._lock.timeout_s)
+            try:
+                restoring.copy_into(self._connection, new, self._lock.waiting, self._lock.timeout_s)
+            except (sqlite3.Error, Locked) as error:
+                if isinstance(error, Locked) or error.sqlite_errorcode == sqlite3.SQLITE_FULL:
+                    self.gate.rolled_back(self._state.applied_index)
+                raise
         self.current = None
         machine.forget_uncommitted()
         machine.schema.clear()

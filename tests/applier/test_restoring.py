@@ -171,3 +171,15 @@ def test_a_restore_is_durable_before_the_file_goes(replica: Replica) -> None:
     copy_into(replica.connection, File(), lambda since: nullcontext(), 1.0)  # type: ignore[arg-type]
     assert seen == [(2,)]
     assert replica.connection.execute("PRAGMA synchronous").fetchone() == (1,)
+
+
+def test_a_file_that_is_too_large_for_the_disk_can_still_be_rejected(
+    replica: Replica, tmp_path: Path
+) -> None:
+    with closing(sqlite3.connect(tmp_path / "file")) as file, file:
+        file.execute("INSERT INTO shop_item (name) VALUES (hex(zeroblob(500000)))")
+    replica.connection.execute("PRAGMA max_page_count = 1")
+    with pytest.raises(EnvironmentFault, match="full"):
+        replica.do(ENTRY)
+    assert replica.select("SELECT name FROM shop_item") == [("old",)]
+    assert replica.applier.gate.close(replica.applier.state.applied_index + 1)

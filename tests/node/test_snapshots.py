@@ -212,7 +212,7 @@ def test_without_a_peer_it_waits_until_it_is_told_to_stop(
     cluster.lose_database("n3")
     cluster.start("n3")
     wait_until(lambda: "n2 does not give this machine" in caplog.text, "both to be asked")
-    assert "waits (n1: it does not answer" in cluster.status("n3")["not_ready_reason"]
+    assert "waits (n1, n2: not reachable" in cluster.status("n3")["not_ready_reason"]
     cluster.crash("n3")
     cluster.start("n1", "n2", "n3")
     cluster.leader()

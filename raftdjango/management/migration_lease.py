@@ -92,15 +92,16 @@ def migration_lock(
     While waiting, call `on_wait` with the name of each holder that comes first.
     """
     lock = MigrationLease(replication)
-    told = ""
-    while not _take(lock):
+    free = {b"", lock.holder}  # A request whose verdict came too late may have got the lock.
+    told = holder = b""
+    while not _take(lock, patient=holder == lock.holder):
         holder = present_holder(replication)
         while True:
-            if holder not in {told, ""}:
+            if holder not in {told, *free}:
                 told = holder
-                on_wait(holder)
+                on_wait(holder[SECRET_BYTES:].decode(errors="replace") or "Another process")
             time.sleep(POLL_S)
-            if not (holder := present_holder(replication)):
+            if (holder := present_holder(replication)) in free:
                 break
     try:
         replication.refresh()
@@ -120,9 +121,9 @@ def migration_lock(
             )
 
 
-def _take(lock: MigrationLease) -> bool:
+def _take(lock: MigrationLease, *, patient: bool) -> bool:
     try:
-        return lock.take()
+        return lock.take(patient=patient)
     except CommitUncertain:
         return False  # A migration keeps the applier busy or waiting. Asking again is harmless.
     except ClusterUnavailable:
@@ -139,15 +140,15 @@ def long_entry(replication: Replication) -> dict[str, Any] | None:
         return None
 
 
-def present_holder(replication: Replication) -> str:
-    """Return the name of the lock's holder, or "" if the lock looks free.
+def present_holder(replication: Replication) -> bytes:
+    """Return the lock's holder, or b"" if the lock looks free.
 
     This reads the local database, so that waiting commands do not fill the log with their attempts.
     """
     lock = Lock.objects.using(replication.django.alias).filter(pk="migration").first()
     if lock is None or lock.until_ms < replication.client.cluster_time_ms():
-        return ""
-    return bytes(lock.holder[SECRET_BYTES:]).decode(errors="replace") or "Another process"
+        return b""
+    return bytes(lock.holder)
 
 
 @contextmanager

@@ -17,8 +17,13 @@ from django.db import connection, migrations, transaction
 from django.db.models.signals import post_migrate, pre_migrate
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.entries import Statement, WriteSet, decode_command
-from raftdjango.exceptions import ClusterUnavailable, MigrationLockLost, TransactionConflict
+from raftdjango.entries import Body, Statement, WriteSet, decode_command
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    MigrationLockLost,
+    TransactionConflict,
+)
 from raftdjango.management import migration_lease
 from raftdjango.management.migration_lease import MigrationLease
 from tests.backend.helpers import elsewhere, raw, together
@@ -68,7 +73,7 @@ class TestLock(TransactionTestCase):
     def test_migrate_without_a_raftnode_fails_in_one_line(self) -> None:
         """The operator gets one line, not a traceback."""
 
-        def refuse(lock: MigrationLease) -> bool:
+        def refuse(lock: MigrationLease, **options: bool) -> bool:
             raise ClusterUnavailable("Nothing was written: no raftnode answers")
 
         with pytest.MonkeyPatch.context() as patch:
@@ -126,6 +131,24 @@ class TestLock(TransactionTestCase):
         ):
             patch.setattr(migration_lease, "POLL_S", 0.01)
         assert told == [f"n1 (process {os.getpid()})"]
+
+    def test_it_does_not_wait_for_itself_if_its_verdict_comes_late(self) -> None:
+        proposer = connection.replication.proposer
+        propose = proposer.propose
+
+        def slowly(body: Body, *, timeout_s: float | None = None) -> object:
+            outcome = propose(body)
+            if timeout_s is not None:
+                raise CommitUncertain("The verdict is late.")
+            return outcome
+
+        with (
+            mock.patch.object(migration_lease, "POLL_S", 0.01),
+            mock.patch.object(proposer, "propose", slowly),
+            migration_lease.migration_lock(connection.replication, on_wait=pytest.fail),
+        ):
+            assert lock_row()
+        assert not lock_row()
 
     def test_a_long_migration_keeps_it(self) -> None:
         def until(mine: MigrationLease) -> int:

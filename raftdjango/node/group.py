@@ -48,7 +48,6 @@ from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.node.startup_checks import sync_database
 from raftdjango.node.state import GroupState
 from raftdjango.node.stuck.crashes import CrashCounter
-from raftdjango.node.stuck.record import RejectionRecord
 from raftdjango.node.stuck.rejection import Rejection
 from raftdjango.node.transport.inquiries import look_for
 from raftdjango.node.verify.compare import Verifier
@@ -272,13 +271,8 @@ class Group:
 
     def _build_rejection(self) -> None:
         opened, state, applier = self.opened, self.state, self.opened.applier
-        record = RejectionRecord(
-            opened.group_dir,
-            first_index=opened.store.first_index,
-            applied_index=state.applied_index,
-        )
         self._crashes = CrashCounter(opened.group_dir, last_index=opened.store.last_index)
-        applier.gate = Gate(record.rejected, self._crashes.on_entry)
+        applier.gate = Gate(opened.rejections.rejected, self._crashes.on_entry)
         self._long_entry: LongEntry = LongEntry(
             state.name, lambda: None if self.rejection.has_failed else applier.current, state.now
         )
@@ -287,7 +281,7 @@ class Group:
             self.raft_loop,
             applier=applier,
             log=opened.store,
-            record=record,
+            record=opened.rejections,
             roster=self.roster,
             long_entry=self._long_entry,
             send=self._send,

@@ -30,6 +30,7 @@ from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.startup_checks import check_state, save_stop_index
+from raftdjango.node.stuck.record import RejectionRecord
 from raftdjango.node.verify.divergence_marker import mark_lost_commits
 from raftdjango.sql.integrity import describe, may_be_damage
 
@@ -64,6 +65,7 @@ class OpenedGroup:
     applier: Applier
     core: RaftCore
     roster: Roster
+    rejections: RejectionRecord
     state: AppliedState
     """The state of the database when it was opened. `applier.state` is the present one."""
     members: tuple[MemberRow, ...] = field(default=())
@@ -179,6 +181,9 @@ def _open_with_log(
             roster=_make_roster(settings, identity),
             state=applier.state,
             members=members,
+            rejections=RejectionRecord(
+                group_dir, first_index=store.first_index, applied_index=applier.state.applied_index
+            ),
             marks=_take_over_marks(database, group_dir, applier.state.applied_index),
         )
         opened.marks.note_log(store.position)

@@ -157,12 +157,6 @@ MISTAKES = (
         "if member == self._state.node_id",
     ),
     Mistake(
-        "a node forgets its promise when it restarts",
-        NODE + "stuck/rejection.py",
-        "            self._keep(record.promise)\n",
-        "            record.promise = None\n",
-    ),
-    Mistake(
         "an entry that is under way is committed despite a promise",
         "raftdjango/applier/gate.py",
         "            self._check(last_index)\n",

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import remove_database
 from raftdjango.node.data_dir import sync_folder
+from raftdjango.node.stuck import record
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -71,7 +72,8 @@ def set_log_aside(group_dir: Path) -> Path | None:
             shutil.copy(group_dir / "identity.json", kept)
         sync_folder(kept)
         sync_folder(log)
-    (group_dir / "peers.json").unlink(missing_ok=True)
+    for name in ("peers.json", record.FILE_NAME):
+        (group_dir / name).unlink(missing_ok=True)
     sync_folder(group_dir)
     return kept
 

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.node.data_dir import sync_folder
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import LogLost
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,39 +37,47 @@ class RejectionRecord:
     def __init__(self, group_dir: Path, *, first_index: int, applied_index: int) -> None:
         """Read the file, and forget entries before the log's `first_index`."""
         self._path = group_dir / FILE_NAME
-        self.promise: Promise | None = None
+        self._applied_index = applied_index
+        self._promises: dict[int, Promise] = {}
+        """The undecided promises by index. One that a snapshot has passed is kept too, since the
+        node would meet its entry again if it lost the database.
+        """
         self.rejected: dict[int, str] = {}
         """The reason of each rejected entry, by its index."""
         try:
             stored = json.loads(self._path.read_bytes())
             self.rejected = {at: reason for at, reason in stored["rejected"] if at >= first_index}
-            if (promise := stored["promise"]) and promise["index"] > applied_index:
-                members = {name: tuple(promise[name]) for name in ("lost", "restarted")}
-                self.promise = Promise(**promise | members)
+            for promise in stored["promises"]:
+                if promise["index"] >= first_index:
+                    members = {name: tuple(promise[name]) for name in ("lost", "restarted")}
+                    self._promises[promise["index"]] = Promise(**promise | members)
         except FileNotFoundError:
             pass
         except (ValueError, LookupError, TypeError) as error:
-            raise StartRefused(
-                f"{self._path} is damaged ({error}). Replace this machine: manage.py raftctl "
-                "replace."
-            ) from error
+            raise LogLost(f"its file {self._path} cannot be read ({error})", group_dir) from error
+
+    @property
+    def promise(self) -> Promise | None:
+        """The first undecided promise for an entry that the database does not show."""
+        ahead = [index for index in self._promises if index > self._applied_index]
+        return self._promises[min(ahead)] if ahead else None
 
     def save_promise(self, promise: Promise) -> None:
         """Make a promise durable, or raise `OSError`."""
-        self._save(promise, self.rejected)
+        self._save(self._promises | {promise.index: promise}, self.rejected)
 
     def end_promise(self, index: int, reason: str | None) -> None:
         """Durably note the decision on an entry. It is rejected if there is a `reason`."""
-        self._save(None, self.rejected if reason is None else self.rejected | {index: reason})
+        promises = {at: each for at, each in self._promises.items() if at != index}
+        self._save(promises, self.rejected if reason is None else self.rejected | {index: reason})
 
-    def _save(self, promise: Promise | None, rejected: dict[int, str]) -> None:
+    def _save(self, promises: dict[int, Promise], rejected: dict[int, str]) -> None:
+        content = {"promises": [*map(asdict, promises.values())], "rejected": [*rejected.items()]}
         temporary = self._path.with_suffix(".new")
         with temporary.open("w", encoding="utf-8") as file:
-            json.dump(
-                {"promise": promise and asdict(promise), "rejected": [*rejected.items()]}, file
-            )
+            json.dump(content, file)
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(self._path)
         sync_folder(self._path.parent)
-        self.promise, self.rejected = promise, rejected
+        self._promises, self.rejected = promises, rejected

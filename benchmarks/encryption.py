@@ -13,7 +13,7 @@ import time
 from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
-from statistics import median
+from statistics import quantiles
 
 from benchmarks.systems import SETTINGS
 from benchmarks.workloads import WORKLOADS
@@ -37,9 +37,7 @@ def time_writes(workload: str) -> list[float]:
 
 def start(stack: ExitStack, folder: Path, proxy: str | None) -> dict[str, Worker]:
     """Start a cluster, and return a worker on its leader and one on a follower."""
-    cluster = stack.enter_context(
-        Cluster(folder, django_settings=SETTINGS, forks=False, COMMIT_TIMEOUT_S=60)
-    )
+    cluster = stack.enter_context(Cluster(folder, django_settings=SETTINGS, COMMIT_TIMEOUT_S=60))
     if proxy is not None:
         stack.enter_context(encryption.encrypted(cluster, proxy))
     cluster.start_and_migrate()
@@ -59,10 +57,17 @@ def main() -> None:
         times: dict[tuple[str, str, str], list[float]] = defaultdict(list)
         for _, (workload, place), name in itertools.product(range(turns), CASES, SET_UPS):
             times[name, workload, place] += workers[name][place].call("time_writes", workload)
-    print(f"| set-up | {' | '.join(f'`{workload}`, {place}' for workload, place in CASES)} |")
+    # On a busy machine, the fastest writes are those that did not wait for a processor.
+    for title, decile in (("median", 5), ("10th percentile", 1)):
+        print_table(title, {key: quantiles(each, n=10)[decile - 1] for key, each in times.items()})
+
+
+def print_table(title: str, seconds: dict[tuple[str, str, str], float]) -> None:
+    """Print the time of a write in each set-up, and in brackets its ratio to plain HTTP."""
+    print(f"\n| {title} | {' | '.join(f'`{workload}`, {place}' for workload, place in CASES)} |")
     print("|---" * (1 + len(CASES)) + "|")
     for name in SET_UPS:
-        pairs = [(median(times[name, *case]), median(times["plain HTTP", *case])) for case in CASES]
+        pairs = [(seconds[name, *case], seconds["plain HTTP", *case]) for case in CASES]
         cells = [f"{took * 1000:.2f} ms ({took / plain:.2f})" for took, plain in pairs]
         print(f"| {name} | {' | '.join(cells)} |")
 

@@ -26,7 +26,7 @@ $(VENV)/.demo $(VENV)/.dev $(VENV)/.docs: $(VENV)/.%: pyproject.toml
 $(LOWEST)/.lowest: pyproject.toml tests/lowest.py
 	@echo "Installing the lowest versions that pyproject.toml allows into $(LOWEST) ..."
 	@$(PYTHON) -m venv --clear $(LOWEST)
-	@$(PYTHON) tests/lowest.py > $(LOWEST)/versions.txt
+	@$(PYTHON) -P tests/lowest.py > $(LOWEST)/versions.txt
 	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check \
 		--requirement $(LOWEST)/versions.txt \
 		eventlet gevent hypothesis pytest pytest-django pytest-timeout pytest-xdist redis

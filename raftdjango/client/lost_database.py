@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from raftdjango.client.local_database import local_state
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 FILE = "database-path"
 HEADER_ONLY_BYTES = 4096
@@ -24,6 +21,14 @@ def note_database(group_dir: Path, database: Path) -> None:
     """Note that this file has a cluster's data."""
     with suppress(OSError):
         (group_dir / FILE).write_bytes(os.fsencode(database.resolve()))
+
+
+def noted_database(group_dir: Path) -> Path | None:
+    """Return the file that has last had this group's data, if one is noted."""
+    try:
+        return Path(os.fsdecode((group_dir / FILE).read_bytes()))
+    except OSError:
+        return None
 
 
 def is_nearly_empty(database: Path | str) -> bool:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from raftcore import Membership
 from raftcore.state.membership import MembershipHistory
 from raftdjango.client.local_database import connect_read_only
+from raftdjango.client.lost_database import noted_database
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.healing.aside import is_lost
@@ -27,8 +28,9 @@ if TYPE_CHECKING:
 
 
 def check_databases(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """Raise `StartRefused` if a database lists other members. This only reads."""
-    for database in databases.values():
+    """Raise `StartRefused` if a database has other members, or another's log. This only reads."""
+    for group, database in databases.items():
+        _refuse_neighbours_log(settings.group_dir(group), database.resolve())
         # A file that is new or damaged names no members. Its log does, if it has one.
         with suppress(sqlite3.Error, UnicodeDecodeError):
             if not is_lost(database):
@@ -42,6 +44,22 @@ def check_logs(settings: Settings, groups: Iterable[str]) -> None:
     """Raise `StartRefused` if a group's folder knows other members. Hold `DATA_DIR`'s lock."""
     for folder in map(settings.group_dir, groups):
         _refuse_others(settings, folder, _members_in_log(settings, folder) or _peers_met(folder))
+
+
+def _refuse_neighbours_log(folder: Path, database: Path) -> None:
+    """Files in one folder share the default `DATA_DIR`. Each would get the other's writes.
+
+    A file in another folder is no obstacle, since the project may have been copied from there.
+    """
+    owner = noted_database(folder)
+    if owner is None or owner.parent != database.parent or is_lost(owner):
+        return
+    if not (database.exists() and owner.samefile(database)):
+        raise StartRefused(
+            f"{folder} has the log of {owner}, and NAME in DATABASES is now {database}. Give each "
+            f"database a RAFTDJANGO['DATA_DIR'] of its own. If the new file is to take the place "
+            f"of {owner.name}, move that one away."
+        )
 
 
 def _members_in_log(settings: Settings, folder: Path) -> frozenset[str]:

@@ -130,8 +130,9 @@ def check_state(
         raise StartRefused(
             f"Database file {path} is applied up to index {index}, beyond the end of the log at "
             f"{log.last_index}: {group_dir} is new, so the log was lost or DATA_DIR points "
-            f"elsewhere. Bring the log back. If it is gone for good, move {path} and {group_dir} "
-            "away and start with: manage.py raftnode --join."
+            "elsewhere. Bring the log back. If it is gone for good and no other machine has the "
+            "data, go on from this file: manage.py raftctl recover. If other members have it, "
+            f"move {path} and {group_dir} away and start with: manage.py raftnode --join."
         )
     if index > log.last_index:
         raise LogLost(

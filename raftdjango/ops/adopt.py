@@ -41,13 +41,20 @@ REASONS_SHOWN_MAX = 50
 
 
 def prepare_file(
-    source: Path, path: Path, alias: str, progress: Callable[[int, int], None]
+    source: Path,
+    path: Path,
+    alias: str,
+    progress: Callable[[int, int], None],
+    *,
+    is_open: bool = False,
 ) -> None:
     """Copy the database `source` to `path`, and make the copy replicable. `source` is only read.
 
     Raise `CommandRefused`, with all obstacles at once, if the database cannot be replicated.
+    `is_open` says that this process has a connection to `source`.
     """
-    is_compressed = check_kind(source)
+    # Closing any descriptor of a file releases SQLite's locks on it.
+    is_compressed = not is_open and check_kind(source)
     remove_database(path)
     try:
         (_unpack if is_compressed else _copy)(source, path, alias, progress)

@@ -95,7 +95,7 @@ def adopt_in_place(alias: str, progress: Callable[[int, int], None]) -> Adopted:
         file = stack.enter_context(database.open("rb"))
         live = stack.enter_context(closing(_connect(database)))
         version = _data_version(live)
-        prepare_file(database, work / "prepared", alias, progress)
+        prepare_file(database, work / "prepared", alias, progress, is_open=True)
         connections[alias].close()
         _make_cluster_database(work / "new", work / "prepared", live, group)
         _lock_others_out(live, database, version)

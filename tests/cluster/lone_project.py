@@ -15,12 +15,14 @@ import os
 import re
 import signal
 import sqlite3
+import subprocess
 import sys
 from contextlib import closing
 from io import StringIO
 from pathlib import Path
 from types import FrameType
 from typing import Any
+from unittest import mock
 
 import django
 from django.conf import settings
@@ -89,6 +91,27 @@ def adopt_and_die(point: int) -> int:
         finally:
             os._exit(1)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+def adopt_beside_requests() -> str:
+    """Adopt while another program reads and then writes, each time with a new connection."""
+    from raftdjango.ops import adopt_in_place
+
+    program = (
+        "import sqlite3, sys\n"
+        "for sql in 'SELECT * FROM note', 'INSERT INTO note (text) VALUES (1)':\n"
+        "    plain = sqlite3.connect(sys.argv[1], isolation_level=None)\n"
+        "    plain.execute(sql).fetchall()\n"
+        "    plain.close()"
+    )
+    prepare_file = adopt_in_place.prepare_file
+
+    def prepare_and_serve(*arguments: Any, **options: Any) -> None:
+        prepare_file(*arguments, **options)
+        subprocess.run([sys.executable, "-c", program, FOLDER / "db.sqlite3"], check=True)
+
+    with mock.patch.object(adopt_in_place, "prepare_file", prepare_and_serve):
+        return manage("raftctl", "adopt")
 
 
 def leave_in_wal() -> None:

@@ -293,6 +293,30 @@ def test_a_database_is_adopted_in_place(project: Project) -> None:
     assert earlier.read_text() == "a file of the user's"
 
 
+def test_adopting_notices_a_site_that_still_runs(project: Project) -> None:
+    project.make_ordinary()
+    with closing(sqlite3.connect(project.database)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")
+    assert "another program uses" in project.user().call("adopt_beside_requests()")
+    assert project.rows() == 2
+
+
+def test_a_database_and_its_log_stay_together(project: Project) -> None:
+    user = project.user()
+    assert user.call("create_table() or write() or connections.close_all()") is None
+    claim(project.data_dir).release()
+
+    # Writes to a scratch copy would reach the real database through the log.
+    project.files["default"] = "scratch.sqlite3"
+    shutil.copy(project.database, project.folder / "scratch.sqlite3")
+    assert f"has the log of {project.database.resolve()}" in project.user().call("write()")
+
+    shutil.rmtree(project.data_dir)
+    assert "raftctl recover" in user.call("write()")
+    user.call("manage('raftctl', 'recover', '--yes')")
+    assert user.call("write() or count()") == 2
+
+
 def test_adopting_survives_a_kill_at_every_step(project: Project) -> None:
     user, kept = project.user(), project.folder / "db.sqlite3.before"
     settings = Settings(nodes={"n1": "http://127.0.0.1:7001"}, data_dir=project.data_dir)

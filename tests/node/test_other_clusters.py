@@ -45,15 +45,21 @@ def test_exactly_one_of_any_two_precedes() -> None:
 )
 def test_which_stays(staying: ClusterFacts, yielding: ClusterFacts, why: str) -> None:
     assert why in why_precedes(staying, yielding)
-    text = describe_conflict(staying, yielding)
+    text = describe_conflict(staying, yielding, "default")
     assert ("raftctl backup" in text) == yielding.has_tables
     assert ("nothing is lost" in text) != yielding.has_tables
 
 
 def test_a_node_that_may_be_behind_does_not_say_that_nothing_is_lost() -> None:
-    text = describe_conflict(facts(Y), facts(X, has_tables=False, has_leader=False))
+    text = describe_conflict(facts(Y), facts(X, has_tables=False, has_leader=False), "default")
     assert "may be behind" in text
     assert "nothing is lost" not in text
+
+
+def test_the_advice_spares_the_other_databases_of_the_machines() -> None:
+    text = describe_conflict(facts(Y, 2), facts(X), "events")
+    assert "move their folder DATA_DIR/events and" in text
+    assert text.count("--database ALIAS FILE") == 2
 
 
 class Node:
@@ -98,6 +104,7 @@ def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answ
     node = Node()
     node.others.answer(facts(Y, 3, has_leader=False))
     assert not node.state.yields
+    assert "has no leader. Before you wipe either, save" in node.state.other_cluster
     node.others.answer(facts(Y, 3))
     node.wait(REMEMBER_S - 1)
     node.others.answer(facts(Y, 3, has_leader=False))

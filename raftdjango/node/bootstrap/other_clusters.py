@@ -16,7 +16,11 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import MemberRole
-from raftdjango.node.bootstrap.precedence import describe_conflict, why_precedes
+from raftdjango.node.bootstrap.precedence import (
+    describe_conflict,
+    describe_leaderless,
+    why_precedes,
+)
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
 if TYPE_CHECKING:
@@ -160,6 +164,8 @@ class OtherClusters:
             # An election in the other cluster does not end the state.
             if theirs.has_leader or (before is not None and before.outcome is not _Outcome.STAYS):
                 self._note(mine, theirs, _Outcome.YIELDS if mine.has_leader else _Outcome.MAY_YIELD)
+            elif mine.has_leader:
+                self._note(mine, theirs, _Outcome.STAYS)
         elif mine.has_leader:
             self._note(mine, theirs, _Outcome.STAYS)
 
@@ -174,7 +180,12 @@ class OtherClusters:
             return
         other.ClearField("yields_to")
         stays = outcome is _Outcome.STAYS
-        text = describe_conflict(mine, other) if stays else describe_conflict(other, mine)
+        if not stays:
+            text = describe_conflict(other, mine, self._state.name)
+        elif why_precedes(other, mine):
+            text = describe_leaderless(mine, other, self._state.name)
+        else:
+            text = describe_conflict(mine, other, self._state.name)
         if mine.has_leader and other.has_leader and self._logged.get(other.id) != stays:
             self._logged[other.id] = stays
             logger.error("Group %s: %s.", self._state.name, text)

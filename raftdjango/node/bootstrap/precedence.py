@@ -41,8 +41,11 @@ def why_precedes(first: ClusterFacts, second: ClusterFacts) -> str:
     return "the two are alike, and its id is the lower one" if first.id < second.id else ""
 
 
-def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts) -> str:
-    """Tell the operator what to do. The nodes of both clusters show the same text."""
+def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts, group: str) -> str:
+    """Tell the operator what to do. The nodes of both clusters show the same text.
+
+    It speaks of one group only: of another group, the other machines may have the data.
+    """
     kept, wiped = _name(staying), _name(yielding)
     text = (
         f"there are two clusters: {_describe(staying)} and {_describe(yielding)}. {kept} stays in "
@@ -58,16 +61,31 @@ def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts) -> str:
     if yielding.has_tables or not yielding.has_leader:
         text += (
             f"What was written to {wiped} alone exists nowhere else, so first save it on "
-            f"{yielding.url}: manage.py raftctl backup FILE. If that is the data that you want, "
-            f"run manage.py raftctl restore FILE on {staying.url}, which replaces the data there. "
+            f"{yielding.url}: manage.py raftctl backup {_file(group)}. If that is the data that "
+            f"you want, run manage.py raftctl restore {_file(group)} on {staying.url}, which "
+            "replaces the data there. "
         )
     else:
         text += f"{wiped} has no tables, so nothing is lost with it. "
     return text + (
-        f"To end this, stop all raftnodes of {wiped}, move their DATA_DIR and database file away, "
-        "and start them again. If the two are meant to be apart, correct NODES, and give each its "
-        "own SECRET"
+        f"To end this, stop all raftnodes of {wiped}, move their folder DATA_DIR/{group} and the "
+        "file of this database away, and start them again. If the two are meant to be apart, "
+        "correct NODES, and give each its own SECRET"
     )
+
+
+def describe_leaderless(staying: ClusterFacts, other: ClusterFacts, group: str) -> str:
+    """Warn of a cluster that would precede if it had a leader. It may have the only real data."""
+    return (
+        f"there are two clusters: {_describe(staying)} and {_describe(other)}. {_name(staying)} "
+        f"stays in service only while {_name(other)} has no leader. Before you wipe either, save "
+        f"what {other.url} has, which may exist nowhere else: manage.py raftctl backup "
+        + _file(group)
+    )
+
+
+def _file(group: str) -> str:
+    return "FILE" if group == "default" else "--database ALIAS FILE"
 
 
 def _name(facts: ClusterFacts) -> str:

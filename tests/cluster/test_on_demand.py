@@ -221,6 +221,21 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
     assert not project.data_dir.exists()
 
 
+def test_a_backup_after_a_power_cut_has_all_writes(project: Project) -> None:
+    user, older, backup = project.user(), project.folder / "older", project.folder / "backup"
+    user.call("create_table()")
+    with closing(sqlite3.connect(project.database)) as connection:
+        connection.execute("VACUUM INTO ?", [str(older)])
+    assert user.call("write() or connections.close_all()") is None
+    os.kill(project.pid(), signal.SIGKILL)
+    wait_until(lambda: not project.is_running(), "the end of the node")
+    for file in project.folder.glob("db.sqlite3*"):
+        file.unlink()
+    older.rename(project.database)
+    assert "checked" in user.call(f"manage('raftctl', 'backup', '{backup}')")
+    assert project.rows(backup) == 1
+
+
 def test_a_member_of_a_larger_cluster_is_not_started(new_project: Callable[..., Project]) -> None:
     folder = new_project().folder
     with Cluster(folder, size=2) as cluster:

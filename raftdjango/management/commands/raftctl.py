@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS
 
+from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.conf import ENGINE, database_path, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.formatting import format_number, format_size, format_table
@@ -193,6 +194,7 @@ class Command(BaseCommand):
         **options: Any,
     ) -> None:
         """Write a backup to a local file, to a storage, or to standard output."""
+        catch_up(alias)
         check_not_diverged(alias, timeout_s=timeout)
         progress = ProgressLine(self.stderr)
         copying = progress.step("Copying")

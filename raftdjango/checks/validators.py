@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -45,8 +46,10 @@ VALIDATORS: dict[str, tuple[Callable[[Any], bool], str]] = {
         "a list of strings",
     ),
     "CA_FILE": (
-        lambda v: v == "" or (isinstance(v, str | Path) and Path(v).is_file()),
-        "the path of a file with certificates",
+        # `Path.is_file` raises if this user may not look into the folder.
+        lambda v: v == "" or (isinstance(v, str | Path) and os.path.isfile(v)),  # noqa: PTH113
+        "the path of a file with certificates. Is the file on this machine, in a folder that this "
+        "user may open? If not, copy it there or change the folder's permissions",
     ),
     # Only the raftnode needs these two files, and it refuses to start without them.
     "CERT_FILE": (lambda v: isinstance(v, str | Path), "a path"),

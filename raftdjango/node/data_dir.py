@@ -138,7 +138,9 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
     if identity.node_id != node_id:
         raise StartRefused(
             f"{group_dir} belongs to node {identity.node_id!r}, and this is node {node_id!r}. "
-            "Correct RAFTDJANGO['NODE_ID'] or RAFTDJANGO['DATA_DIR']."
+            "Correct RAFTDJANGO['NODE_ID'] or RAFTDJANGO['DATA_DIR']. If both are right, the "
+            "folder was copied from another machine or made by a start with a wrong id: move it "
+            "and the database file away."
         )
     if identity.group != group:
         raise StartRefused(

@@ -132,7 +132,9 @@ def check_state(
             f"{log.last_index}: {group_dir} is new, so the log was lost or DATA_DIR points "
             "elsewhere. Bring the log back. If it is gone for good and no other machine has the "
             "data, go on from this file: manage.py raftctl recover. If other members have it, "
-            f"move {path} and {group_dir} away and start with: manage.py raftnode --join."
+            f"move {path} and {group_dir} away and start with: manage.py raftnode --join. If "
+            "the file was only copied along from another machine, such as from development, move "
+            "both away and start again."
         )
     if index > log.last_index:
         raise LogLost(

@@ -155,7 +155,8 @@ def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> dict[str, An
         gettext(
             "The members work at level %(level)d, and this command needs level %(needed)d. "
             "Install the newest release on all members, start them all, and try again after a "
-            "few seconds."
+            "few seconds. If a member has lost its DATA_DIR, the level cannot rise: stop all "
+            "raftnodes, and go on from one with manage.py raftctl recover."
         )
         % {"level": status["level"], "needed": level}
     )

@@ -366,7 +366,11 @@ def bind(host: str, port: int, *, secret: str) -> socket.socket:
                 "or LISTEN"
             )
         elif error.errno == errno.EADDRNOTAVAIL:
-            why = "this machine has no such address. Set RAFTDJANGO['LISTEN'] to one that it has"
+            why = (
+                "this machine has no such address. If it is another node's, set "
+                "RAFTDJANGO_NODE_ID to this machine's own id. Otherwise correct NODES, or set "
+                "RAFTDJANGO['LISTEN'] to an address that it has"
+            )
         elif error.errno == errno.EACCES:
             why = "that port needs more rights. Choose one above 1023"
         else:

@@ -111,7 +111,14 @@ class ServerCertificate:
         try:
             self._context = _server_context(*self._files)
         except UnusableFile as error:
-            raise StartRefused(f"{error}.") from error
+            why = f"{error}."
+            if isinstance(error.__cause__, FileNotFoundError):
+                # Settings usually make the names of these files from the node id.
+                why += (
+                    f" Copy the file there, or if this machine is not {settings.node_id}, set "
+                    "RAFTDJANGO_NODE_ID to its id."
+                )
+            raise StartRefused(why) from error
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a new connection. Call this on the event loop only."""

@@ -170,7 +170,8 @@ class MembershipChanges:
             return (
                 f"the cluster is of level {state.level}, and machines can join from level "
                 f"{MEMBERS_LEVEL} on: have the newest release on every member, and all of them "
-                "running for a few seconds"
+                "running for a few seconds. If a member has lost its DATA_DIR, the level cannot "
+                "rise: stop all raftnodes, and go on from one with manage.py raftctl recover"
             )
         if level < state.level:
             return (

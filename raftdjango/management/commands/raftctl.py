@@ -315,7 +315,8 @@ class Command(BaseCommand):
         elif not done:
             files = ", ".join(str(database_path(alias)) for alias in aliases)
             self.stdout.write(
-                f"There is nothing to adopt in {files}: it is empty, or adopted already."
+                f"There is nothing to adopt in {files}: it is empty, or adopted already. To "
+                "bring in another file, name it: manage.py raftctl adopt FILE."
             )
 
     def handle_verify(self, alias: str, *, json: bool, timeout: float, **options: Any) -> None:
@@ -344,7 +345,7 @@ class Command(BaseCommand):
             )
         if any(each.error for each in comparisons):
             raise CommandRefused(
-                "Not all members could be compared. See which raftnodes have to be started: "
+                "Not all members could be compared. Try again once all are in step: "
                 "manage.py raftctl status."
             )
 

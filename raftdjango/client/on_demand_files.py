@@ -37,6 +37,8 @@ class Report:
     port: int = 0
     groups: list[str] = field(default_factory=list)
     failure: str = ""
+    secret: str = field(default="", repr=False)
+    """What requests to that port must be signed with. Only the file's owner can read it."""
 
 
 class FileLock:

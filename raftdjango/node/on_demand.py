@@ -11,6 +11,7 @@ import asyncio
 import json
 import logging
 import os
+import secrets
 import sys
 from contextlib import suppress
 from dataclasses import replace
@@ -50,7 +51,9 @@ class OnDemandNode(RaftNode):
     def __init__(
         self, settings: Settings, databases: Mapping[str, Path], running: FileLock
     ) -> None:
-        super().__init__(replace(settings, listen=LISTEN), databases)
+        # Without a secret, any user of this machine could ask for a copy of the database.
+        secret = secrets.token_urlsafe(32)
+        super().__init__(replace(settings, listen=LISTEN, secret=secret), databases)
         self._lock = DataDirLock(settings.data_dir, takes_over=False)
         self._running = running
         self._phase = "starting"
@@ -83,7 +86,8 @@ class OnDemandNode(RaftNode):
 
     def _report(self, phase: str) -> None:
         self._phase = phase
-        write_report(self._running, Report(phase, self._http.address[1], list(self.databases)))
+        port, groups = self._http.address[1], list(self.databases)
+        write_report(self._running, Report(phase, port, groups, secret=self.settings.secret))
 
     async def _announce(self) -> None:
         """Let the waiting workers go on once the node has caught up and reached its level."""

@@ -185,8 +185,8 @@ TESTED = (
         37,
         "a node that lost what it acknowledged goes on",
         "state/log.py",
-        "        if index > self.last_index:\n            raise InvariantViolation(\n",
-        "        if index < 0:\n            raise InvariantViolation(\n",
+        "        if index > self.last_index:\n            raise EntriesLost(\n",
+        "        if index < 0:\n            raise EntriesLost(\n",
         "core/test_durability.py",
     ),
     tested(

@@ -128,7 +128,9 @@ class MembershipChanges:
         if self._state.cluster_id and roster.is_first_member(name, incarnation):
             return f"{FIRST_MEMBER} once their RAFTDJANGO['NODES'] is {roster.described_members}"
         me = member_id(name, incarnation)
-        why = self._why_not_admitted(me, request.level or MEMBERS_LEVEL)
+        why = self._why_not_admitted(
+            me, request.level or MEMBERS_LEVEL, heals=bool(request.replaces)
+        )
         if request.replaces:
             return why or self._why_no_successor(me, request.replaces)
         if why or self._is_expected(name, incarnation):
@@ -157,7 +159,7 @@ class MembershipChanges:
             )
         return ""
 
-    def _why_not_admitted(self, joining: str, level: int) -> str:
+    def _why_not_admitted(self, joining: str, level: int, *, heals: bool) -> str:
         """Return why this machine cannot join now, or "" if it can."""
         state, name = self._state, member_name(joining)
         if not state.cluster_id:
@@ -191,6 +193,10 @@ class MembershipChanges:
             )
         former = self._roster.members.get(name)
         if former is not None and former.node_id != joining and self._is_heard(status, former):
+            if heals:
+                return (
+                    f"its former self was heard a moment ago; {name} is let in once that is silent"
+                )
             return (
                 f"{name} is a member already and answers at {former.url}: give this machine a "
                 "NODE_ID of its own, or stop that member if this machine is to replace it"

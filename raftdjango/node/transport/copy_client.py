@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import requests
 
-from raftdjango.client.on_demand_files import on_demand_port
+from raftdjango.client.on_demand_files import on_demand_port, read_report
 from raftdjango.node.bootstrap.decisions import configured_identity
 from raftdjango.node.data_dir import open_identity
 from raftdjango.node.transport.calls import (
@@ -45,7 +45,9 @@ class CopyClients:
         self._settings = settings
         self._group = group
         identity = open_identity(settings.group_dir(group), group=group, node_id=settings.node_id)
-        self._signer = Signer(group, settings.node_id, settings.secret, settings.secret_fallbacks)
+        is_on_demand = on_demand_port(settings.data_dir)
+        secret = read_report(settings.data_dir).secret if is_on_demand else settings.secret
+        self._signer = Signer(group, settings.node_id, secret, settings.secret_fallbacks)
         self._sender = configured_identity(
             group, settings.node_id, settings.nodes, identity.incarnation, identity.cluster_id
         )

@@ -21,6 +21,7 @@ class FakeGroup:
         self.leader: str | None = None
         self.term = 1
         self.applied_index = self.commit_index = 0
+        self.yields = self.looks_around = ""
         self.time = 100.0
         self.appended: list[bytes] = []
         self.forwarded: list[tuple[str, bytes]] = []

@@ -84,6 +84,7 @@ class Node:
         self.world, self.node_id = world, name
         self.leader: str | None = None
         self.role, self.term, self.applied_index = Role.FOLLOWER, 0, len(world.log)
+        self.yields = self.looks_around = ""
         self.has_caught_up = self.applies = True
         self.process = ""
         """The process that keeps the applier waiting."""

@@ -1,7 +1,7 @@
 """Notices an entry that kills the raftnode, for example by using all memory.
 
-A raftnode that dies at each start answers nobody, so nobody could reject the entry. After a few
-deaths at the same entry, the node therefore pauses before it tries again.
+A raftnode that dies at each start cannot take part in `raftctl reject`. After a few deaths at the
+same entry, the node therefore pauses before it tries again.
 """
 
 from __future__ import annotations

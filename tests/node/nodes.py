@@ -188,15 +188,6 @@ def run_sql(client: SocketClient, *statements: str) -> int:
     return version
 
 
-def lease_keys(
-    client: SocketClient, count: int, *, timeout_s: float = NODE_TIMEOUT_S, **options: Any
-) -> range:
-    """Ask for keys of notes, as workers of earlier releases do."""
-    lease = worker_pb2.LeaseKeys(table="note", count=count, **options)
-    keys = client._ask_read(worker_pb2.Request(lease_keys=lease), timeout_s).keys.range
-    return range(keys.first, keys.first + keys.count)
-
-
 def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
     """A worker's request for these notes, or without keys for the write lock."""
     if keys:

@@ -19,9 +19,7 @@ from tests.node.nodes import (
     Cluster,
     command,
     insert,
-    lease_keys,
     make_table,
-    run_sql,
 )
 from tests.waiting import wait_until
 
@@ -216,36 +214,6 @@ def test_a_refresh_shows_what_was_committed_elsewhere(cluster):
         written = write(cluster, cluster.client(cluster.leader()), key)
         assert reader.refresh(timeout_s=NODE_TIMEOUT_S) >= written.log_index
         assert len(cluster.rows(followers(cluster)[0])) == key
-
-
-def test_leased_keys_are_never_given_twice(cluster):
-    given: list[int] = []
-    for name in cluster.names * 3:
-        given += lease_keys(cluster.client(name), 10)
-    write(cluster, cluster.client("n1"), 5000)
-    cluster.crash(followers(cluster)[0])
-    given += lease_keys(cluster.client(cluster.leader()), 10)
-    assert len(given) == len(set(given)) >= 100
-
-
-def test_after_a_reset_of_the_sequence_keys_begin_anew_and_those_who_saw_it_get_no_older_ones(
-    cluster,
-):
-    clients = [cluster.client(name) for name in cluster.names]
-    for client in clients:
-        (key, *_) = lease_keys(client, 1)
-        write(cluster, client, key)
-    reset = "UPDATE sqlite_sequence SET seq = 0 WHERE name = 'note'"
-    seen = run_sql(clients[0], "DELETE FROM note", reset)
-    cluster.level()
-    given = [
-        key
-        for count in (1, 40)
-        for client in clients
-        for key in lease_keys(client, count, after=seen)
-    ]
-    assert min(given) == 1
-    assert len(given) == len(set(given)) > 40
 
 
 def test_a_clean_stop_hands_leadership_over_without_an_election_timeout(cluster):

@@ -27,7 +27,6 @@ from raftdjango.node import process
 from raftdjango.node.data_dir import why_it_ended
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.group import Group
-from raftdjango.node.legacy_workers import SHARED_FILE
 from raftdjango.node.members.versions import versions
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.snapshots import receive
@@ -305,14 +304,10 @@ def test_a_copy_asks_for_the_write_lock(tmp_path, monkeypatch, caplog, gives_way
     async def scenario(machines):
         await formed(machines, "n1", "n2")
         before = machines.nodes["n2"].groups[GROUP]
-        # Workers of earlier releases give way when they read in this file that they should.
-        shared = before.opened.group_dir / SHARED_FILE
-        shared.write_bytes(bytes(8))
         with closing(sqlite3.connect(before.opened.database, isolation_level=None)) as shell:
             shell.execute("BEGIN IMMEDIATE")
             before.verifier.resync()
             await until(lambda: "keeps its write lock" in caplog.text)
-            await until(lambda: any(shared.read_bytes()))
             if not gives_way:
                 await machines.stop("n2")
                 return

@@ -10,11 +10,10 @@ import pytest
 
 from raftcore.effects import ReadReady, ReadRefused
 from raftcore.messages import ReadIndex, ReadIndexResponse
-from raftdjango.entries import LEVEL
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.limits import REFRESHES_MAX
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
-from raftdjango.node.raft.reads import LEGACY_LEADER_S, IndexReads
+from raftdjango.node.raft.reads import IndexReads
 from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.transport.links import CONTROL
 from raftdjango.wire.peer_pb2 import Batch
@@ -181,50 +180,6 @@ def test_a_reader_that_cannot_be_told_does_not_affect_the_others(view, caplog):
     assert "could not be told" in caplog.text
 
 
-class TestLeaderOfAnEarlierRelease:
-    """It does not know the question, and does not answer: an entry says the same."""
-
-    def deafen(self, view: FakeGroup) -> list[Any]:
-        got, other = view.ask(), view.ask()
-        view.refuse("no answer")
-        view.pass_time(0.05)
-        assert len(view.asked) == 2, "it may have been lost: many that share a question are one"
-        view.refuse("no answer")
-        view.pass_time(0.05)
-        assert view.asked == got == other == []
-        return got
-
-    def test_it_is_asked_by_an_entry(self, view):
-        got = self.deafen(view)
-        assert len(view.entries) == 2
-        view.entries[0](4)
-        assert got == [4]
-        view.ask()
-        assert len(view.entries) == 3
-
-    def test_another_leader_is_asked_in_the_usual_way(self, view):
-        self.deafen(view)
-        view.lead("n2", 2)
-        view.ask()
-        assert len(view.asked) == 1
-
-    def test_after_a_while_it_is_asked_again(self, view):
-        self.deafen(view)
-        view.pass_time(LEGACY_LEADER_S)
-        view.ask()
-        assert len(view.asked) == 1
-
-    def test_an_answer_in_between_makes_it_one_that_understands(self, view):
-        view.ask()
-        view.refuse("no answer")
-        view.pass_time(0.05)
-        view.ready(1)
-        view.ask()
-        view.refuse("no answer")
-        view.pass_time(0.05)
-        assert len(view.asked) == 1
-
-
 def test_who_wants_an_entry_gets_one(view):
     view.ask(by_entry=True)
     assert (view.asked, len(view.entries)) == ([], 1)
@@ -244,8 +199,7 @@ def test_the_messages_travel_in_both_forms_of_batches_by_the_way_of_heartbeats()
     assert all(type(item) in CONTROL for item in items)
 
 
-def test_a_peer_of_an_earlier_release_sees_nothing_of_them():
-    """It refuses a batch with a core message that it does not know, and passes over other fields."""
+def test_they_travel_in_the_field_in_which_all_releases_expect_them():
     batch = Batch.FromString(encode_batch([QUESTION, ANSWER]))
     batch.ClearField("newer_raft")
     assert batch == Batch()
@@ -317,15 +271,3 @@ def test_a_refresh_outlives_the_loss_of_the_leader(cluster):
     client = cluster.client(followers(cluster)[0])
     cluster.crash(lost)
     assert client.refresh(timeout_s=NODE_TIMEOUT_S)
-
-
-def test_a_leader_that_does_not_understand_is_asked_by_an_entry(cluster):
-    leader, reader = cluster.leader(), followers(cluster)[0]
-    group = cluster.nodes[leader].groups[GROUP]
-    wait_until(lambda: group.state.level == LEVEL, "the entry that raises the level")
-    receive = group.raft_loop.receive
-    group.raft_loop.receive = lambda message: (
-        None if isinstance(message, ReadIndex) else receive(message)
-    )
-    before = cluster.status(leader)["last_index"]
-    assert cluster.client(reader).refresh(timeout_s=NODE_TIMEOUT_S) == before + 1

@@ -23,7 +23,6 @@ from raftdjango.entries import (
 from raftdjango.entries.commands import STAGED_LEVEL
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.sql.integrity import may_be_damage
-from tests.node.nodes import lease_keys
 from tests.simulated_nodes.clockwork import Violation, sleep
 from tests.simulated_nodes.transactions import COUNTERS, NOTES, PATIENCE_S, Transaction
 
@@ -43,7 +42,6 @@ class Promises:
         """Increments that were acknowledged."""
         self.may_count = 0
         """Others that may have been made."""
-        self.leased: list[range] = []
         self.locked: dict[int, Transaction] = {}
         """Who was told that it has a counter's row; under 0, that it has the write lock."""
 
@@ -67,7 +65,7 @@ class Worker:
 
     def work(self) -> None:
         """Do one thing."""
-        plain = self._insert, self._insert, self._count, self._read, self._lease
+        plain = self._insert, self._insert, self._count, self._read
         try:
             self._rng.choice(plain + (self.transact,) * 3)()
         except LockedOut:
@@ -183,12 +181,3 @@ class Worker:
         if value < before and cuts == self._machine.power_cuts:
             raise Violation(f"a fresh read gives {value}, {before} were acknowledged before")
         self._world.coverage["a fresh read"] += 1
-
-    def _lease(self) -> None:
-        """Ask for keys, as workers of earlier releases do."""
-        count, exact = self._rng.randint(1, 40), self._rng.random() < 0.5
-        keys = lease_keys(self.client, count, exact=exact, timeout_s=PATIENCE_S)
-        for other in self._world.promises.leased:
-            if keys.start < other.stop and other.start < keys.stop:
-                raise Violation(f"keys were given twice: {keys} and {other}")
-        self._world.promises.leased.append(keys)

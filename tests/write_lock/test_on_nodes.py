@@ -12,11 +12,10 @@ import pytest
 
 from raftdjango.client import LockedOut
 from raftdjango.entries import Command, encode_command
-from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node import group
 from raftdjango.node.raft import leadership_transfer
 from raftdjango.write_lock import leader as keeper
-from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, insert, lease_keys, lock, make_table
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, insert, lock, make_table
 from tests.waiting import wait_until
 
 
@@ -133,15 +132,3 @@ def test_a_node_that_stops_lets_its_holder_commit(site):
     wait_until(lambda: holder.keep(b"t").wanted, "the holder to be asked to yield")
     assert site.write(holder, b"t", 1)
     stopped.result()
-
-
-def test_a_worker_of_an_earlier_release_never_waits_for_keys_during_its_turn(site):
-    worker = site.client(site.second)
-    lease_keys(worker, 1)
-    assert lock(worker, b"turn", stall_timeout_ms=0, holder="").granted
-    with pytest.raises(ClusterUnavailable, match="during a turn"):
-        lease_keys(worker, 100_000, timeout_s=0.9)
-    assert lease_keys(site.client(site.second), 100_000)
-    assert lease_keys(worker, 100_000)  # It waits so long only if it leaves the applier alone.
-    site.write(worker, b"turn", lease_keys(worker, 1).start)
-    assert site.locks()["timed_out"] == 0

@@ -34,6 +34,69 @@ async def await_until(
     return value
 
 
+def wait_while(why_not: Callable[[], str], what: str, timeout_s: float = TIMEOUT_S) -> None:
+    """Call `why_not` until it returns "". After `timeout_s`, the error quotes its last answer."""
+    pauses = _pauses(what, time.monotonic(), timeout_s)
+    while why := why_not():
+        try:
+            time.sleep(next(pauses))
+        except AssertionError as timeout:
+            raise AssertionError(f"{timeout}: {why}") from None
+
+
+def why_unsettled(statuses: dict[str, dict]) -> str:
+    """Return what these nodes of one database have yet to apply or report, or "" if nothing.
+
+    The status of a node that does not answer is {}. The leader has to be among the nodes. Members
+    report once a second, so nodes do not settle while somebody keeps writing.
+    """
+    return why_unapplied(statuses) or _why_unreported(statuses)
+
+
+def why_unapplied(statuses: dict[str, dict]) -> str:
+    """Return "" if these nodes agree on a leader, have applied its whole log, and are ready."""
+    for name, status in statuses.items():
+        if not status:
+            return f"{name} does not answer"
+        if not status["ready"]:
+            return f"{name} is not ready: {status['not_ready_reason']}"
+    leaders = {name: status["leader"] for name, status in statuses.items()}
+    leader, *others = set(leaders.values())
+    if others or leader not in statuses or statuses[leader]["role"] != "leader":
+        return f"they agree on no leader among them, but name {leaders}"
+    term, last = statuses[leader]["term"], statuses[leader]["last_index"]
+    for name, status in statuses.items():
+        if status["applied_index"] != last:
+            return f"{name} has applied {status['applied_index']} of {leader}'s {last} entries"
+        if status["term"] != term:
+            return f"{name} is in term {status['term']}, and {leader} in term {term}"
+    return ""
+
+
+def _why_unreported(statuses: dict[str, dict]) -> str:
+    rows = {
+        name: {row["id"]: row for row in status["members"]}
+        for name, status in statuses.items()
+        if status["role"] != "replica"
+    }
+    replicas = len(statuses) - len(rows)
+    for name, shown in rows.items():
+        for other in rows:
+            if other not in shown:
+                return f"{name} does not list {other} among the members"
+            row, own = shown[other], rows[other].get(other, {})
+            due = {"match_index": statuses[other]["applied_index"], "lag": 0, "state": "up"}
+            for key, value in due.items():
+                if row[key] != value:
+                    return f"{name} shows {other} with {key} {row[key]!r}, not {value!r}"
+            # They are counted, since a text may have a figure that keeps changing.
+            if len(row["problems"]) != len(own.get("problems", ())):
+                return f"{name} shows {other} with the outdated problems {row['problems']}"
+        if replicas and (known := statuses[name]["replicas"]["count"]) < replicas:
+            return f"{name} knows of {known} of the {replicas} replicas"
+    return ""
+
+
 def _pauses(what: str, began: float, timeout_s: float) -> Iterator[float]:
     # The pauses grow, so that a short wait ends promptly and a long one costs little CPU time.
     while (waited_s := time.monotonic() - began) <= timeout_s:

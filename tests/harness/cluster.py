@@ -14,12 +14,14 @@ import resource
 import shutil
 import signal
 import subprocess
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Self
+from unittest import mock
 from urllib.parse import urlsplit
 
 from django.db import OperationalError
@@ -31,9 +33,11 @@ from tests.harness.databases import Replicas
 from tests.harness.forked import ROOT, Process, run_module
 from tests.harness.ports import free_ports
 from tests.harness.worker import Worker
-from tests.waiting import TIMEOUT_S, wait_until
+from tests.waiting import TIMEOUT_S, wait_until, wait_while, why_unsettled
 
 STATUS_TIMEOUT_S = 2.0
+
+_naming_group = threading.Lock()
 
 
 class Cluster:
@@ -73,7 +77,10 @@ class Cluster:
         self.roots = dict.fromkeys(self.names, ROOT)
         """The folder with the sources that each node and its workers run."""
         self.files = ["db.sqlite3"]
-        """The file names of the replicated databases, the default one first."""
+        """The file names of the replicated databases, the default one first.
+
+        Each of the others is named after its alias.
+        """
         self.nodes: dict[str, Process] = {}
         """The latest raftnode process of each node, which may have ended."""
         self.replicas: dict[str, str] = {}
@@ -82,7 +89,7 @@ class Cluster:
         self.workers: list[Worker] = []
         self._forks = forks
         self._processes: list[Process] = []
-        self._clients: dict[str, SocketClient] = {}
+        self._clients: dict[tuple[str, str], SocketClient] = {}
         for name in self.names:
             (folder / name).mkdir(parents=True)
 
@@ -280,7 +287,17 @@ class Cluster:
 
     # The state of the nodes
 
-    def client(self, name: str) -> SocketClient:
+    @property
+    def databases(self) -> dict[str, str]:
+        """The file name of each replicated database, by its alias."""
+        return {"default": self.files[0]} | {Path(file).stem: file for file in self.files[1:]}
+
+    @property
+    def running(self) -> list[str]:
+        """The names of the members and replicas whose raftnodes have not ended."""
+        return [name for name, process in self.nodes.items() if process.poll() is None]
+
+    def client(self, name: str, alias: str = "default") -> SocketClient:
         """Return a new client of a node's worker socket, which the caller closes."""
         settings = Settings(
             node_id=name,
@@ -288,16 +305,19 @@ class Cluster:
             data_dir=self.data_dir(name),
             commit_timeout_s=STATUS_TIMEOUT_S,
         )
-        return SocketClient("default", settings=settings, database=self.database(name))
+        database = self.folder / name / self.databases[alias]
+        # Another alias is not among the `DATABASES` of this process.
+        with _naming_group, mock.patch("raftdjango.client.socket.group_of", return_value=alias):
+            return SocketClient(alias, settings=settings, database=database)
 
-    def status(self, name: str) -> dict[str, Any]:
+    def status(self, name: str, alias: str = "default") -> dict[str, Any]:
         """Return what `raftctl status --json` prints on a node, or {} if it does not answer."""
         if name not in self.nodes or self.nodes[name].poll() is not None:
             return {}
-        if name not in self._clients:
-            self._clients[name] = self.client(name)
+        if (name, alias) not in self._clients:
+            self._clients[name, alias] = self.client(name, alias)
         try:
-            return self._clients[name].status(timeout_s=STATUS_TIMEOUT_S)
+            return self._clients[name, alias].status(timeout_s=STATUS_TIMEOUT_S)
         except OperationalError:
             return {}
 
@@ -331,6 +351,24 @@ class Cluster:
         """Wait until all nodes agree on a leader, and return the names of the others."""
         leader = self.leader()
         return [name for name in self.names if name != leader]
+
+    def settle(self, *names: str, timeout_s: float = TIMEOUT_S) -> str:
+        """Wait until these nodes, or all that run, have applied everything and reported it.
+
+        This holds for all databases: see `why_unsettled`. Return the default database's leader.
+        """
+        among = names or self.running
+        seen: dict[str, dict[str, Any]] = {}
+
+        def why_not() -> str:
+            for alias in reversed(self.databases):
+                seen.update({name: self.status(name, alias) for name in among})
+                if why := why_unsettled(seen):
+                    return f"in the database {alias}, {why}"
+            return ""
+
+        wait_while(why_not, f"{', '.join(among)} to settle", timeout_s)
+        return seen[among[0]]["leader"]
 
     def assert_equal(self, *names: str) -> None:
         """Wait until these nodes have applied the same entries, and compare their databases."""

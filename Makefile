@@ -16,7 +16,7 @@ help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' Makefile
 
 # Each of these files records that the extra of its name is installed.
-$(VENV)/.demo $(VENV)/.dev $(VENV)/.docs: $(VENV)/.%: pyproject.toml
+$(VENV)/.demo $(VENV)/.dev $(VENV)/.dist $(VENV)/.docs: $(VENV)/.%: pyproject.toml
 	@echo "Installing raftdjango[$*] into $(VENV) ..."
 	@test -x $(PY) || $(PYTHON) -m venv $(VENV)
 	@$(PY) -m pip install --quiet --disable-pip-version-check --upgrade pip
@@ -97,5 +97,9 @@ proto: $(DEV) ## Generate the protobuf modules
 	$(PY) -m tests.protobuf
 docs: $(VENV)/.docs ## Build the manual in docs/_build; warnings and broken links are errors
 	$(PY) -m sphinx -q -W --keep-going docs docs/_build
+dist: $(VENV)/.dist ## Build the sdist and the wheel in dist/, and check them
+	rm -rf dist
+	$(PY) -m build --quiet
+	$(PY) -m twine check --strict dist/*
 clean: ## Delete what the tools have left behind
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist ./*.egg-info artifacts docs/_build

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
+import runpy
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from sphinx.application import Sphinx
 
 project = "raftdjango"
+# The file is read by its path, since the installed package may be another release.
+release = runpy.run_path(str(Path(__file__).parents[1] / "raftdjango/__init__.py"))["__version__"]
 extensions = ["myst_parser"]
 html_theme = "furo"
-html_title = project
+html_title = f"{project} {release}"
 myst_heading_anchors = 4
 
 INCLUDED = {"README": "index", "CHANGELOG": "changelog"}

@@ -7,7 +7,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-OWN_EXTRAS = {"bench", "demo", "dev", "docs"}
+OWN_EXTRAS = {"bench", "demo", "dev", "dist", "docs"}
 """The extras that are for work on raftdjango, and not for its users."""
 
 

@@ -22,6 +22,7 @@ from raftdjango.node.health.condition import (
 )
 from raftdjango.node.health.reports import silence_s, unreported
 from raftdjango.node.health.summary import summarize
+from raftdjango.node.members.versions import mixed_releases
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.replicas import replica_problem, with_cluster
@@ -164,6 +165,8 @@ def remarks(status: Mapping[str, Any]) -> list[str]:
     node, found = status.get("node"), []
     if problem := replica_problem(status):
         found.append(problem)
+    if mixed := mixed_releases(status.get("members") or ()):
+        found.append(mixed)
     if held_up_by := status.get("log_held_up_by"):
         found.append(
             gettext("The log is long, since part of it is kept for %(members)s to catch up.")

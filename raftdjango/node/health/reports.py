@@ -7,9 +7,11 @@ carry the audit trail to members that have another one.
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.entries import member_name
 from raftdjango.node.audit_trail.files import storable, wall_time
 from raftdjango.node.health.condition import (
     LAG_ENTRIES_MAX,
@@ -19,6 +21,7 @@ from raftdjango.node.health.condition import (
     state_by_lag,
 )
 from raftdjango.node.health.summary import summarize
+from raftdjango.node.members.versions import corrected, differences
 from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
@@ -27,6 +30,8 @@ if TYPE_CHECKING:
     from raftdjango.node.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.health.machine import MachineFacts
     from raftdjango.node.state import GroupState
+
+logger = logging.getLogger("raftdjango.node")
 
 REPORT_S = 1.0
 TEXT_MAX = 2000
@@ -108,6 +113,9 @@ class MemberReports:
         """Keep a member's report. Answer at once if that member has not heard this node yet."""
         peer, now = self._peer(sender), self._state.now()
         is_new = peer.report is None or peer.gone_at is not None
+        if peer.report is None or peer.report.versions != report.versions:
+            for difference in differences(member_name(sender), report.versions):
+                logger.warning("%s", difference)
         self._committed = max(self._committed, report.commit_index)
         peer.report, peer.reported_at, peer.heard_at, peer.gone_at = report, now, now, None
         peer.lag = max(0, self._commit_index - report.applied_index)
@@ -230,7 +238,7 @@ def _facts_of(report: MemberReport | None, age_s: float) -> dict[str, Any]:
         "problems": [{"text": each.text, "next_step": each.next_step} for each in report.problems],
         "since": round(wall_time() - report.state_s - age_s),
         "uptime_s": round(report.uptime_s + age_s),
-        "versions": dict(sorted(report.versions.items())),
+        "versions": corrected(report.versions),
         **{key: getattr(report, key) if report.HasField(key) else None for key in MACHINE_KEYS},
     }
 

@@ -1,50 +1,66 @@
-"""Compares the software versions of a joining machine with those of the member that admits it.
+"""Compares the software versions of machines, which they tell each other when they join and report.
 
 Each node executes the statements of migrations itself, with SQLite and with Django's SQL functions,
 which are written in Python. Different versions of these can therefore produce different tables.
-Different releases of raftdjango are safe, because they agree on a level.
+Two successive releases of raftdjango are safe, because they agree on a level.
 """
 
 from __future__ import annotations
 
 import platform
 import sqlite3
-from importlib import metadata
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import django
 
+from raftdjango import __version__
+
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
 PACKAGE = "raftdjango"
+REPORTED_BY_0_3 = ("0.1.0", "")
+"""Release 0.3 says 0.1.0, or nothing if it is not installed. Earlier releases are refused."""
+UPGRADE_ADVICE = "They work together; upgrade the older ones, one machine at a time."
+MIGRATION_ADVICE = (
+    "Rows are not affected. Have the same on all machines before the next migration: each runs "
+    "its statements itself."
+)
 
 
 def versions() -> dict[str, str]:
     """Return this machine's versions by the name of the software."""
-    try:
-        package = metadata.version(PACKAGE)
-    except metadata.PackageNotFoundError:  # The package runs from a source tree.
-        package = ""
     return {
         "SQLite": sqlite3.sqlite_version,
         "Django": django.get_version(),
         # Patch releases of Python do not matter.
         "Python": ".".join(platform.python_version_tuple()[:2]),
-        PACKAGE: package,
+        PACKAGE: __version__,
     }
 
 
-def differences(other: str, theirs: Mapping[str, str]) -> Iterator[str]:
+def corrected(reported: Mapping[str, str]) -> dict[str, str]:
+    """Return the versions that a machine has reported, sorted and with its true release."""
+    release = {PACKAGE: "0.3"} if reported.get(PACKAGE) in REPORTED_BY_0_3 else {}
+    return dict(sorted(reported.items())) | release
+
+
+def differences(other: str, reported: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each version in which machine `other` differs from this one."""
+    theirs = corrected(reported)
     for name, mine in versions().items():
-        its = theirs.get(name, "")
-        if not its or not mine or its == mine:
-            continue
-        advice = (
-            "They work together; have the newer one on both in the end."
-            if name == PACKAGE
-            else "Rows are not affected. Have the same on all machines before the next "
-            "migration: each runs its statements itself."
-        )
-        yield f"{other} has {name} {its}, and this machine {mine}. {advice}"
+        if (its := theirs.get(name)) and its != mine:
+            advice = UPGRADE_ADVICE if name == PACKAGE else MIGRATION_ADVICE
+            yield f"{other} has {name} {its}, and this machine {mine}. {advice}"
+
+
+def mixed_releases(members: Iterable[Mapping[str, Any]]) -> str:
+    """Return a warning if the members of a status run different releases, or else ""."""
+    names: dict[str, list[str]] = {}
+    for member in members:
+        if release := corrected(member.get("versions") or {}).get(PACKAGE):
+            names.setdefault(release, []).append(member["id"])
+    if len(names) < 2:
+        return ""
+    listed = "; ".join(f"{release} on {', '.join(ids)}" for release, ids in sorted(names.items()))
+    return f"The members run different releases of {PACKAGE}: {listed}. {UPGRADE_ADVICE}"

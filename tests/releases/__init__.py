@@ -1,0 +1,1 @@
+"""Releases have numbers, and what earlier releases left on disk opens whole."""

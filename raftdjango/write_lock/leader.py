@@ -35,7 +35,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 SILENCE_S = 1.0
-"""How long locks last without a confirmation. A node confirms them several times a second."""
+"""How long locks last without a confirmation, unless the election timeout is longer.
+
+A node confirms them several times a second.
+"""
+STALL_S = 0.25
+"""A longer time between two sweeps means that the leader's own process has stood still."""
 GATHER_S = 0.25
 """The longest time that a new leader waits for the nodes to report their workers' locks."""
 HOLD_BACK_S = 0.5
@@ -92,10 +97,14 @@ class _Requester:
 class LockKeeper:
     """Grants and ends the locks of one group while this node is its leader."""
 
-    def __init__(self, host: KeeperHost, send: Callable[[str, LockMessage], None]) -> None:
+    def __init__(
+        self, host: KeeperHost, send: Callable[[str, LockMessage], None], election_timeout_s: float
+    ) -> None:
         """`send(node_id, message)` must deliver a message to any node, including this one."""
         self._host = host
         self._send = send
+        self._silence_s = max(SILENCE_S, election_timeout_s)
+        self._swept_at, self._has_stalled = host.now(), False
         self.granted = 0
         """The number of requests that this node has granted since it started."""
         self.timed_out = 0
@@ -451,11 +460,15 @@ class LockKeeper:
     def sweep(self) -> None:
         """Enforce the time limits, and tell the holder if others are waiting."""
         now = self._host.now()
+        # After a stall, confirmations may still be unread. They get until the next sweep and no
+        # longer, or a leader that is always late would never end a silent node's locks.
+        self._has_stalled = now - self._swept_at > STALL_S and not self._has_stalled
+        self._swept_at = now
         if now >= self._reports_due_at:
             self._unreported.clear()
         for token, requester in list(self._requesters.items()):
             has_rows = self.rows.has_any(token)
-            if now - requester.confirmed_at >= SILENCE_S:
+            if now - requester.confirmed_at >= self._silence_s and not self._has_stalled:
                 self.timed_out += has_rows or token == self.holder
                 self._end(token)
             elif (

@@ -141,7 +141,7 @@ class Locks:
         """Whether the leader has sent WELCOME, which shows that its release has the write lock."""
         self._ready_sent_at = 0.0
         self._is_draining = False
-        self.keeper = LockKeeper(host, self._send)
+        self.keeper = LockKeeper(host, self._send, election_timeout_s)
 
     def __contains__(self, token: bytes) -> bool:
         return token in self._transactions

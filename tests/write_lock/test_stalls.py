@@ -1,0 +1,48 @@
+"""A raftnode that stands still for less than the election timeout costs no holder its lock."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.write_lock.leader import LockKeeper
+
+
+class Leader:
+    """A leader that has granted the write lock to a worker of n2."""
+
+    last_index = 0
+
+    def __init__(self, election_timeout_s: float) -> None:
+        self.time = 0.0
+        self.keeper = LockKeeper(self, lambda to, message: None, election_timeout_s)
+        take = LockMessage(token=b"t", kind=LockMessage.TAKE, request=1, holder="a test")
+        self.keeper.on_message("n2", take)
+
+    def now(self) -> float:
+        return self.time
+
+    def holds_after(self, *sweeps_s: float) -> bool:
+        """Sweep after each of these times, and return whether the worker still has the lock."""
+        for seconds in sweeps_s:
+            self.time += seconds
+            self.keeper.sweep()
+        return self.keeper.holder == b"t"
+
+
+@pytest.mark.parametrize(("election_timeout_s", "sweeps"), [(0.3, 8), (1, 8), (5, 40)])
+def test_a_node_may_be_silent_for_the_election_timeout_and_a_second(election_timeout_s, sweeps):
+    leader = Leader(election_timeout_s)
+    assert leader.holds_after(*[0.125] * (sweeps - 1))
+    assert not leader.holds_after(0.125)
+
+
+def test_a_leader_that_stood_still_reads_the_confirmations_first():
+    leader = Leader(1)
+    assert leader.holds_after(0.125, 0.875)
+    leader.keeper.on_message("n2", LockMessage(token=b"t", kind=LockMessage.HOLD))
+    assert leader.holds_after(0.125)
+
+
+def test_a_leader_that_is_always_late_still_ends_the_locks_of_a_silent_node():
+    assert not Leader(1).holds_after(1, 1)

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 TIMEOUT_S = 180.0
 """A timeout that only something broken reaches, however busy the machine is."""
+PAUSE_S_MIN, PAUSE_S_MAX = 0.002, 0.02
 
 T = TypeVar("T")
 
@@ -100,5 +101,5 @@ def _why_unreported(statuses: dict[str, dict]) -> str:
 def _pauses(what: str, began: float, timeout_s: float) -> Iterator[float]:
     # The pauses grow, so that a short wait ends promptly and a long one costs little CPU time.
     while (waited_s := time.monotonic() - began) <= timeout_s:
-        yield min(max(waited_s / 10, 0.002), 0.02)
+        yield min(max(waited_s / 10, PAUSE_S_MIN), PAUSE_S_MAX)
     raise AssertionError(f"waited {timeout_s:g} s for {what}")

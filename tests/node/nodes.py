@@ -214,3 +214,35 @@ def lock(client: SocketClient, token: bytes, *keys: int, **options: Any) -> work
 def insert(schema_version: int, key: int, text: str) -> WriteSet:
     """A write-set that inserts one note."""
     return WriteSet(schema_version, (BlindInsert(NOTES, (0, 1), (key, text)),))
+
+
+def write(cluster, client: SocketClient, key: int, *, timeout_s: float = NODE_TIMEOUT_S):
+    """Insert the note with this key, and return the outcome."""
+    proposal = command(insert(cluster.version, key, f"note {key}"), client=client)
+    outcome = client.propose(*proposal, timeout_s=timeout_s)
+    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    return outcome
+
+
+class Writer:
+    """Writes notes through one simulated node until `finish`, and fails if a write does."""
+
+    def __init__(self, cluster, name: str, first: int) -> None:
+        self.acknowledged: list[int] = []
+        self._goes_on = True
+        self._writing = cluster.begin(self._write, cluster, cluster.client(name), first)
+
+    def _write(self, cluster, client: SocketClient, first: int) -> None:
+        while self._goes_on:
+            write(cluster, client, key := first + len(self.acknowledged))
+            self.acknowledged.append(key)
+
+    def finish(self) -> list[int]:
+        self._goes_on = False
+        self._writing.result()
+        return self.acknowledged
+
+
+def member(status: dict, name: str) -> dict:
+    """Return what a status says of one member."""
+    return next(row for row in status["members"] if row["id"] == name)

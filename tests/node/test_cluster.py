@@ -1,92 +1,31 @@
-"""Three nodes in one process: writes through any of them, and the loss of each."""
+"""Three nodes: writes through any of them, and the loss of each."""
 
 from __future__ import annotations
-
-import threading
-from collections.abc import Iterator
 
 import pytest
 
 from raftcore.protocol import batching
-from raftcore.types import Role
-from raftdjango.entries import LEVEL, VerdictKind, decode_command
+from raftdjango.entries import VerdictKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
-from raftdjango.node.group import HOUSEKEEPING_TICKS
 from raftdjango.wire.commit_token import CommitToken
-from tests.node.nodes import (
-    GROUP,
-    NODE_TIMEOUT_S,
-    Cluster,
-    command,
-    insert,
-    make_table,
-)
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Writer, command, insert, member, write
+from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as cluster:
-        cluster.start()
-        cluster.leader()
-        cluster.version = make_table(cluster.client("n1"))
-        cluster.level()
-        yield cluster
-
-
-def followers(cluster: Cluster) -> list[str]:
-    leader = cluster.leader()
-    return [name for name in cluster.nodes if name != leader]
-
-
-def write(cluster: Cluster, client, key: int, *, timeout_s: float = NODE_TIMEOUT_S):
-    proposal = command(insert(cluster.version, key, f"note {key}"), client=client)
-    outcome = client.propose(*proposal, timeout_s=timeout_s)
-    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
-    return outcome
-
-
-class Writer(threading.Thread):
-    """Writes notes through one node until told to stop; remembers which were acknowledged."""
-
-    def __init__(self, cluster: Cluster, name: str, first: int) -> None:
-        super().__init__(daemon=True)
-        self.cluster, self.client, self.next = cluster, cluster.client(name), first
-        self.acknowledged: list[int] = []
-        self.error: Exception | None = None
-        self.done = threading.Event()
-        self.start()
-
-    def run(self) -> None:
-        try:
-            while not self.done.is_set():
-                write(self.cluster, self.client, self.next)
-                self.acknowledged.append(self.next)
-                self.next += 1
-        except Exception as error:
-            self.error = error
-
-    def finish(self) -> list[int]:
-        self.done.set()
-        self.join(NODE_TIMEOUT_S)
-        if self.error:
-            raise self.error
-        return self.acknowledged
 
 
 def test_a_write_on_any_node_shows_on_every_node(cluster):
     for key, name in enumerate(cluster.names, start=1):
         write(cluster, cluster.client(name), key)
         assert (key, f"note {key}") in cluster.rows(name), "the node it was made on shows it"
-    cluster.level()
+    cluster.settle()
     assert [len(cluster.rows(name)) for name in cluster.names] == [3, 3, 3]
 
 
 def test_writers_go_on_without_an_error_when_the_leader_is_lost(cluster):
     lost = cluster.leader()
-    writers = [Writer(cluster, name, 1000 * n) for n, name in enumerate(followers(cluster), 1)]
+    writers = [Writer(cluster, name, 1000 * n) for n, name in enumerate(cluster.followers(), 1)]
     wait_until(lambda: all(len(w.acknowledged) > 5 for w in writers), "writes")
-    cluster.crash(lost)
+    cluster.kill(lost)
     before = [len(w.acknowledged) for w in writers]
     wait_until(
         lambda: all(len(w.acknowledged) > n + 5 for w, n in zip(writers, before, strict=True)),
@@ -94,7 +33,7 @@ def test_writers_go_on_without_an_error_when_the_leader_is_lost(cluster):
     )
     acknowledged = sorted(key for writer in writers for key in writer.finish())
     cluster.start(lost)
-    cluster.level()
+    cluster.settle()
     for name in cluster.names:
         assert [key for key, _ in cluster.rows(name)] == acknowledged
 
@@ -103,13 +42,13 @@ def test_a_cut_leader_is_replaced_and_loses_nothing_when_it_comes_back(cluster):
     cut = cluster.leader()
     client = cluster.client(cut)
     write(cluster, client, 1)
-    cluster.network.isolated.add(cut)
+    cluster.network.isolate(cut)
     rest = [name for name in cluster.names if name != cut]
-    assert cluster.leader(among=rest) != cut
+    assert cluster.leader(*rest) != cut
     write(cluster, cluster.client(rest[0]), 2)
-    cluster.network.isolated.clear()
+    cluster.network.mend()
     write(cluster, client, 3)
-    cluster.level()
+    cluster.settle()
     assert [key for key, _ in cluster.rows(cut)] == [1, 2, 3]
 
 
@@ -118,30 +57,25 @@ def test_a_write_begun_on_a_cut_leader_ends_once_it_is_back(cluster):
     cut = cluster.leader()
     client = cluster.client(cut)
     proposal = command(insert(cluster.version, 1, "patient"), client=client)
-    cluster.network.isolated.add(cut)
-    ended: list = []
-    asking = threading.Thread(
-        target=lambda: ended.append(client.propose(*proposal, timeout_s=NODE_TIMEOUT_S))
-    )
-    asking.start()
+    cluster.network.isolate(cut)
+    asking = cluster.begin(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
     rest = [name for name in cluster.names if name != cut]
-    cluster.leader(among=rest)
+    cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 2)
-    cluster.network.isolated.clear()
-    asking.join(NODE_TIMEOUT_S)
-    assert ended[0].verdict.kind is VerdictKind.APPLIED
-    cluster.level()
+    cluster.network.mend()
+    assert asking.result().verdict.kind is VerdictKind.APPLIED
+    cluster.settle()
     assert [key for key, _ in cluster.rows(cut)] == [1, 2]
 
 
 def test_without_a_majority_what_never_left_is_unavailable(cluster):
-    alone = followers(cluster)[0]
+    alone = cluster.followers()[0]
     client = cluster.client(alone)
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     proposal = command(insert(cluster.version, 1, "never"), client=client)
     for name in cluster.names:
         if name != alone:
-            cluster.crash(name)
+            cluster.kill(name)
     wait_until(lambda: cluster.status(alone)["leader"] is None, "the loss of the leader")
     with pytest.raises(ClusterUnavailable, match="majority"):
         client.propose(*proposal, timeout_s=0.5)
@@ -152,8 +86,8 @@ def test_without_a_majority_what_was_appended_is_uncertain_and_resolves(cluster)
     client = cluster.client(leader)
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     proposal = command(insert(cluster.version, 1, "?"), client=client, expires_in_ms=2000)
-    for name in followers(cluster):
-        cluster.crash(name)
+    for name in cluster.followers():
+        cluster.kill(name)
     with pytest.raises(CommitUncertain) as uncertain:
         client.propose(*proposal, timeout_s=0.2)
     assert uncertain.value.resolve(timeout_s=0.2) is None, "still no majority"
@@ -182,15 +116,9 @@ def test_resolving_waits_for_what_may_still_be_proposed(cluster):
 
 def test_resolving_is_final_once_the_proposal_has_expired(cluster):
     client = cluster.client("n1")
-    proposal_id, data = command(insert(cluster.version, 1, "?"), client=client)
-    group = cluster.nodes[cluster.leader()].groups[GROUP]
+    proposal_id, data = command(insert(cluster.version, 1, "?"), client=client, expires_in_ms=2000)
     expires_at_ms = decode_command(data).expires_at_ms
-    # Cluster time jumps past the expiry, as it does when a node with a faster clock leads.
-    cluster.thread.call(
-        lambda: group.state.core._node.clock.observe(
-            expires_at_ms + 1, group.state.core._node.now_ms
-        )
-    )
+    cluster.pass_time(2.5)
     uncertain = CommitToken(GROUP, proposal_id, expires_at_ms)
     assert client.resolve(uncertain, timeout_s=NODE_TIMEOUT_S) is False
     with pytest.raises(ClusterUnavailable, match="after its deadline"):
@@ -204,37 +132,37 @@ def test_a_proposal_repeated_under_its_id_is_written_once(cluster):
         for name in ("n1", "n2", "n3", "n1")
     ]
     assert {outcome.verdict.kind for outcome in outcomes} == {VerdictKind.APPLIED}
-    cluster.level()
+    cluster.settle()
     assert [cluster.rows(name) for name in cluster.names] == [[(1, "once")]] * 3
 
 
 def test_a_refresh_shows_what_was_committed_elsewhere(cluster):
-    reader = cluster.client(followers(cluster)[0])
+    reader = cluster.client(cluster.followers()[0])
     for key in range(1, 20):
         written = write(cluster, cluster.client(cluster.leader()), key)
         assert reader.refresh(timeout_s=NODE_TIMEOUT_S) >= written.log_index
-        assert len(cluster.rows(followers(cluster)[0])) == key
+        assert len(cluster.rows(cluster.followers()[0])) == key
 
 
 def test_a_clean_stop_hands_leadership_over_without_an_election_timeout(cluster):
     leader = cluster.leader()
-    writers = [Writer(cluster, name, 1000 * n) for n, name in enumerate(followers(cluster), 1)]
+    writers = [Writer(cluster, name, 1000 * n) for n, name in enumerate(cluster.followers(), 1)]
     term = cluster.status(leader)["term"]
     wait_until(lambda: all(len(w.acknowledged) > 5 for w in writers), "writes")
-    group = cluster.nodes[leader].groups[GROUP]
     cluster.stop(leader)
-    assert group.state.role is not Role.LEADER, "it led until it was gone"
+    assert f"follower in term {term + 1}" in cluster.log_of(leader), "it led until it was gone"
     assert cluster.leader() != leader
-    assert cluster.status(followers(cluster)[0])["term"] == term + 1, "one election, and it was won"
+    assert cluster.status(cluster.followers()[0])["term"] == term + 1, (
+        "one election, and it was won"
+    )
     acknowledged = sorted(key for writer in writers for key in writer.finish())
-    cluster.level()
+    cluster.settle()
     assert [key for key, _ in cluster.rows(cluster.leader())] == acknowledged
 
 
 def test_a_command_beyond_the_bound_is_too_large_at_every_gate():
     with Cluster(3, transaction_bytes_max=1000) as cluster:
-        cluster.start()
-        cluster.leader()
+        cluster.form()
         for name in cluster.names:
             client = cluster.client(name)
             proposal = command(insert(0, 1, "x" * 2000), client=client)
@@ -247,7 +175,7 @@ def test_a_command_beyond_the_bound_is_too_large_at_every_gate():
 
 def test_status_tells_what_is_known_and_null_where_nothing_is(cluster):
     leader = cluster.leader()
-    follower = followers(cluster)[0]
+    follower = cluster.followers()[0]
     seen = cluster.client(leader).status(timeout_s=NODE_TIMEOUT_S)
     assert seen["node"] == seen["leader"] == leader
     assert seen["role"] == "leader"
@@ -257,35 +185,28 @@ def test_status_tells_what_is_known_and_null_where_nothing_is(cluster):
     assert [member["id"] for member in seen["members"]] == cluster.names
     assert all(isinstance(member["match_index"], int) for member in seen["members"])
     assert seen["members_told_ms"] == 0
-    cluster.crash(leader)
+    cluster.kill(leader)
     for name in cluster.names:
         if name not in (leader, follower):
-            cluster.crash(name)
+            cluster.kill(name)
     wait_until(lambda: cluster.status(follower)["leader"] is None, "the loss of the leader")
     alone = cluster.client(follower).status(timeout_s=NODE_TIMEOUT_S)
     assert alone["members_told_ms"] is None, "what an earlier leader said is worth nothing now"
-    for member in alone["members"]:
-        if member["id"] != follower:
-            assert member["match_index"] is member["last_contact_ms"] is None
-
-
-def member(status: dict, name: str) -> dict:
-    return next(row for row in status["members"] if row["id"] == name)
+    for row in alone["members"]:
+        if row["id"] != follower:
+            assert row["match_index"] is row["last_contact_ms"] is None
 
 
 def test_a_follower_shows_what_the_leader_knows_of_all(cluster):
     leader = cluster.leader()
-    follower, cut = followers(cluster)
-    cluster.network.cut.add(frozenset((leader, cut)))
+    follower, cut = cluster.followers()
+    cluster.network.cut_between(leader, cut)
     write(cluster, cluster.client(leader), 1)
-
-    def told() -> dict | None:
-        status = cluster.status(follower)
-        row = member(status, cut)
-        return status if row["lag"] and (row["last_contact_ms"] or 0) > 700 else None
-
-    status = wait_until(told, "the leader's word on the node that it does not reach")
-    assert 0 <= status["members_told_ms"] < 30_000
+    cluster.pass_time(2.5)  # The leader tells the others once a second.
+    status = cluster.status(follower)
+    assert member(status, cut)["lag"] == 1
+    assert member(status, cut)["last_contact_ms"] > 700
+    assert 0 <= status["members_told_ms"] < 1100
     assert member(status, cut)["last_contact_ms"] > status["members_told_ms"]
     assert member(status, cut)["match_index"] < member(status, leader)["match_index"]
     assert member(status, cut)["role"] == "follower"
@@ -295,38 +216,34 @@ def test_a_follower_shows_what_the_leader_knows_of_all(cluster):
 
 
 def test_facts_are_told_by_the_leader_alone_and_seldom(cluster):
-    leader = cluster.leader()
-    sent = cluster.network.sent
-    wait_until(
-        lambda: all(node.groups[GROUP].state.level == LEVEL for node in cluster.nodes.values()),
-        "the others to be silent",
-    )
-    before, ticks = sent["MemberFacts"], cluster.nodes[leader].groups[GROUP]._ticks
-    wait_until(lambda: sent["MemberFacts"] >= before + 4, "facts")
-    told = sent["MemberFacts"] - before
-    passed = cluster.nodes[leader].groups[GROUP]._ticks - ticks
-    assert told <= 2 * (passed // HOUSEKEEPING_TICKS + 1), "once in so many sweeps, to two others"
+    cluster.network.sent.clear()
+    cluster.pass_time(10)
+    assert 18 <= cluster.network.sent["MemberFacts"] <= 22, "once a second, to two others"
 
 
-def test_an_idle_group_skips_ticks_but_reports_and_fails_over(cluster, monkeypatch):
-    leader, others = cluster.leader(), followers(cluster)
-    groups = [cluster.nodes[name].groups[GROUP] for name in others]
-    monkeypatch.setattr("raftdjango.node.group.IDLE_AFTER_S", 0.1)
-    wait_until(lambda: all(group._is_idling for group in groups), "idle followers")
-    reports = cluster.network.sent["MemberReport"]
-    wait_until(lambda: cluster.network.sent["MemberReport"] >= reports + 6, "further reports")
-    cluster.crash(leader)
-    write(cluster, cluster.client(others[0]), 1)
+def test_an_idle_group_works_less_but_reports_and_fails_over(cluster):
+    def events_in_a_second() -> int:
+        before = cluster.loop.events
+        cluster.pass_time(1)
+        return cluster.loop.events - before
+
+    leader, others = cluster.leader(), cluster.followers()
+    write(cluster, cluster.client(leader), 1)
+    cluster.pass_time(0.5)
+    after_a_write = events_in_a_second()
+    cluster.pass_time(2)
+    cluster.network.sent.clear()
+    assert events_in_a_second() < after_a_write - 30, "each node skips 15 of its 20 ticks"
+    cluster.pass_time(2.1)
+    assert cluster.network.sent["MemberReport"] >= 3 * 6
+    cluster.kill(leader)
+    write(cluster, cluster.client(others[0]), 2)
 
 
 def test_every_incarnation_is_bound_in_the_log(cluster):
-    def bound() -> bool:
-        rows = cluster.rows("n1", "SELECT incarnation FROM raftdjango_member")
-        return len(rows) == 3 and all(row[0] for row in rows)
-
-    wait_until(bound, "three bindings")
-    for node in cluster.nodes.values():
-        wait_until(lambda node=node: node.groups[GROUP].bootstrap.is_complete, "completion")
+    for name in cluster.names:
+        bound = cluster.rows(name, "SELECT incarnation FROM raftdjango_member")
+        assert len({incarnation for (incarnation,) in bound if incarnation}) == 3
 
 
 def test_everything_survives_a_crash_of_all(cluster):
@@ -334,10 +251,10 @@ def test_everything_survives_a_crash_of_all(cluster):
     wait_until(lambda: all(len(w.acknowledged) > 10 for w in writers), "writes")
     acknowledged = sorted(key for writer in writers for key in writer.finish())
     for name in cluster.names:
-        cluster.crash(name)
+        cluster.kill(name)
     cluster.start()
     cluster.leader()
-    cluster.level()
+    cluster.settle()
     for name in cluster.names:
         assert [key for key, _ in cluster.rows(name)] == acknowledged
 
@@ -347,7 +264,7 @@ def test_a_follower_whose_workers_write_gets_the_commit_at_once(
 ) -> None:
     hurried = []
     monkeypatch.setattr(batching, "hurry", lambda node, member: hurried.append(member))
-    name = followers(cluster)[0]
+    name = cluster.followers()[0]
     for key in range(1, 11):
         write(cluster, cluster.client(name), key)
     assert hurried.count(name) >= 10

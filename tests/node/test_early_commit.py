@@ -2,54 +2,43 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
 
 from raftcore.messages import AppendEntriesResponse
 from raftdjango.client import proposal_ids
-from raftdjango.entries import LEVEL, Command, VerdictKind, encode_command
+from raftdjango.entries import Command, VerdictKind, encode_command
 from raftdjango.exceptions import ClusterUnavailable
-from tests.node.network import MemoryTransport
-from tests.node.nodes import NODE_TIMEOUT_S, Cluster, insert, lock, make_table
-from tests.node.test_cluster import followers, write
+from tests.node.nodes import NODE_TIMEOUT_S, insert, lock, make_table, write
+from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until
 
 
-def test_followers_do_not_wait_for_the_leaders_commit(monkeypatch):
-    queue = MemoryTransport.queue
-
-    def without_acknowledgements(transport, to, item):
-        if not isinstance(item, AppendEntriesResponse):
-            queue(transport, to, item)
-
-    with Cluster(3, election_timeout_ms=1000) as cluster, ThreadPoolExecutor(1) as pool:
-        cluster.start()
-        leader = cluster.leader()
+def test_followers_do_not_wait_for_the_leaders_commit():
+    with Cluster(3, election_timeout_ms=1000) as cluster:
+        leader, followers = cluster.form().leader(), cluster.followers()
         cluster.version = make_table(cluster.client(leader))
-        wait_until(lambda: cluster.status(leader)["level"] == LEVEL, "the level")
-        cluster.level()
-        one, other = (cluster.client(name) for name in followers(cluster))
+        cluster.settle()
+        one, other = map(cluster.client, followers)
         committed = cluster.status(leader)["commit_index"]
-        monkeypatch.setattr(MemoryTransport, "queue", without_acknowledgements)
+        cluster.network.lose(lambda sender, to, item: isinstance(item, AppendEntriesResponse))
 
         write(cluster, one, 1)
 
         token = proposal_ids.next()
         assert lock(one, token).granted
-        next_holder = pool.submit(lock, other, proposal_ids.next())
+        next_holder = cluster.begin(lock, other, proposal_ids.next())
         wait_until(lambda: cluster.status(leader)["turns"]["waiting"] == 2, "the second request")
         command = encode_command(Command(token, 0, insert(cluster.version, 2, "two")))
         outcome = one.propose(token, command, timeout_s=NODE_TIMEOUT_S)
         assert outcome.verdict.kind is VerdictKind.APPLIED
         assert next_holder.result().index == outcome.log_index
-        assert [len(cluster.rows(name)) for name in followers(cluster)] == [2, 2]
+        assert [len(cluster.rows(name)) for name in followers] == [2, 2]
 
         # The leader lacks two writes that have returned, so it must serve no fresh read.
         assert (cluster.status(leader)["commit_index"], cluster.rows(leader)) == (committed, [])
         with pytest.raises(ClusterUnavailable):
             cluster.client(leader).refresh(timeout_s=0.2)
 
-        monkeypatch.undo()
+        cluster.network.mend()
         assert cluster.client(leader).refresh(timeout_s=NODE_TIMEOUT_S) >= outcome.log_index
         assert len(cluster.rows(leader)) == 2

@@ -2,33 +2,30 @@
 
 from __future__ import annotations
 
-import errno
+import logging
 import sqlite3
-import threading
 
 import django
 import pytest
 
+from raftdjango.applier import EnvironmentFault
 from raftdjango.node.audit_trail.files import leave_note, new_event, read_all
-from raftdjango.node.health import condition
-from tests.node.nodes import GROUP, Cluster, make_table
-from tests.node.test_cluster import member, write
+from tests.node.nodes import GROUP, member, write
+from tests.simulated_nodes.clockwork import Event
 from tests.waiting import wait_until
 
 
 @pytest.fixture
-def cluster():
-    with Cluster() as started:
-        started.start().leader()
-        all_say(started, "Healthy: survives the loss of 1 more machine.")
-        yield started
+def cluster(cluster):
+    all_say(cluster, "Healthy: survives the loss of 1 more machine.")
+    return cluster
 
 
 def all_say(cluster, beginning, names=None):
     """Wait until the running nodes give one summary, which begins so. Return their statuses."""
 
     def agreed():
-        statuses = [cluster.status(name) for name in names or cluster.nodes]
+        statuses = [cluster.status(name) for name in names or cluster.running]
         summary, *others = {status["health"]["summary"] for status in statuses}
         return not others and summary.startswith(beginning) and statuses
 
@@ -54,7 +51,7 @@ def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster
     assert seen["versions"]["Django"] == django.get_version()
     assert min(seen["database_bytes"], seen["log_bytes"], seen["free_bytes"]) > 0
 
-    cluster.crash(leader)
+    cluster.kill(leader)
     statuses = all_say(cluster, f"Degraded: {leader} is down. Start its raftnode.")
     assert {status["health"]["survives"] for status in statuses} == {0}
     row = member(statuses[0], leader)
@@ -63,7 +60,7 @@ def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster
     # Only a leader records an outage, and the two may have none yet.
     outage = f"{leader} stopped answering."
     wait_until(lambda: all(outage in texts(cluster, each) for each in (second, third)), "its entry")
-    cluster.crash(second)
+    cluster.kill(second)
     (status,) = all_say(cluster, "Read-only: ")
     assert f"{' and '.join(sorted([leader, second]))} are down" in status["health"]["summary"]
     assert "raftctl recover" in status["health"]["summary"]
@@ -89,13 +86,10 @@ def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster
     assert sum("became leader" in text for text in audit_trail) >= 2
 
 
-def test_a_node_whose_disk_is_full_lags_for_all_including_itself(cluster, monkeypatch):
+def test_a_node_whose_disk_is_full_lags_for_all_including_itself(cluster):
     leader, full, _ = roles(cluster)
-    group = cluster.nodes[full].groups[GROUP]
-    monkeypatch.setattr(group.faults, "has_space_to_reopen", lambda: False)
-    cluster.thread.call(group.faults.on_log_failure, OSError(errno.ENOSPC, "No space left"))
+    cluster[full].free_bytes = 0
     client = cluster.client(leader)
-    cluster.version = make_table(client)
     for number in range(17):
         write(cluster, client, number)
     lag = cluster.status(leader)["commit_index"] - cluster.status(full)["applied_index"]
@@ -106,37 +100,30 @@ def test_a_node_whose_disk_is_full_lags_for_all_including_itself(cluster, monkey
         wait_until(lambda: member(cluster.status(name), full)["lag"] == lag, "the lag")  # noqa: B023
 
 
-def test_a_member_whose_applier_hangs_is_behind_although_little_is_written(
-    cluster, monkeypatch, caplog
-):
-    monkeypatch.setattr(condition, "LATE_S", 0.5)
+def test_a_member_whose_applier_hangs_is_behind_although_little_is_written(cluster, caplog):
     leader, hung, _ = roles(cluster)
-    applier, disk_answers = cluster.nodes[hung].groups[GROUP].opened.applier, threading.Event()
-    apply_batch = applier.apply_batch
-
-    def hanging(*arguments, **options):
-        disk_answers.wait()
-        return apply_batch(*arguments, **options)
-
-    monkeypatch.setattr(applier, "apply_batch", hanging)
-    try:
-        make_table(cluster.client(leader))
-        all_say(cluster, f"Degraded: {hung} is behind.")
-    finally:
-        disk_answers.set()
+    disk_answers = Event()
+    cluster[hung].before_applying = disk_answers.wait
+    write(cluster, cluster.client(leader), 1)
+    all_say(cluster, f"Degraded: {hung} is behind.")
+    disk_answers.set()
     all_say(cluster, "Healthy")
 
+    def fail():
+        raise EnvironmentFault("no file /srv/\udcff")
+
     # A folder's name need not be UTF-8. pytest-xdist cannot pass on a log line with such a name.
-    caplog.set_level("CRITICAL", "raftdjango.node")
-    cluster.nodes[hung].groups[GROUP].state.applier_fault = "no file /srv/\udcff"
+    caplog.set_level(logging.CRITICAL + 1, "raftdjango.node")
+    cluster[hung].before_applying = fail
+    write(cluster, cluster.client(leader), 2)
     all_say(cluster, f"Degraded: {hung} is not ready: stopped applying: no file /srv/\\udcff.")
 
 
 def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(cluster):
     _, second, third = roles(cluster)
-    cluster.network.cut.add(frozenset((second, third)))
+    cluster.network.cut_between(second, third)
     all_say(cluster, f"Degraded: {second} and {third} do not hear each other")
-    cluster.network.cut.clear()
+    cluster.network.mend()
     all_say(cluster, "Healthy")
 
 

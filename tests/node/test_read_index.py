@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -17,8 +15,7 @@ from raftdjango.node.raft.reads import IndexReads
 from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.transport.links import CONTROL
 from raftdjango.wire.peer_pb2 import Batch
-from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, make_table
-from tests.node.test_cluster import followers, write
+from tests.node.nodes import NODE_TIMEOUT_S, write
 from tests.waiting import wait_until
 
 
@@ -208,66 +205,46 @@ def test_they_travel_in_the_field_in_which_all_releases_expect_them():
 # -- three nodes -----------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as cluster:
-        cluster.start()
-        cluster.leader()
-        cluster.version = make_table(cluster.client("n1"))
-        for node in cluster.nodes.values():
-            wait_until(lambda node=node: node.groups[GROUP].bootstrap.is_complete, "completion")
-        cluster.level()
-        yield cluster
-
-
 def test_a_refresh_shows_what_was_committed_elsewhere_and_writes_nothing(cluster):
-    reader, writer = followers(cluster)[0], cluster.client(cluster.leader())
+    reader, writer = cluster.followers()[0], cluster.client(cluster.leader())
     client = cluster.client(reader)
-    term = cluster.status(reader)["term"]
     for key in range(1, 20):
         written = write(cluster, writer, key)
         assert client.refresh(timeout_s=NODE_TIMEOUT_S) == written.log_index
         assert len(cluster.rows(reader)) == key
     for name in cluster.names:
         assert cluster.client(name).refresh(timeout_s=NODE_TIMEOUT_S) == written.log_index
-    status = cluster.status(cluster.leader())
-    # A leader that was elected meanwhile, on a busy machine, has written one entry.
-    assert status["last_index"] - written.log_index <= status["term"] - term
+    assert cluster.status(cluster.leader())["last_index"] == written.log_index
 
 
 def test_a_leader_that_was_cut_off_says_nothing_before_it_has_heard_of_what_others_wrote(cluster):
     cut = cluster.leader()
     client, rest = cluster.client(cut), [name for name in cluster.names if name != cut]
-    cluster.network.isolated.add(cut)
-    cluster.leader(among=rest)
+    cluster.network.isolate(cut)
+    cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 1)
     with pytest.raises(ClusterUnavailable, match="could not be brought up to date"):
         client.refresh(timeout_s=0.2)
     assert cluster.rows(cut) == []
-    cluster.network.isolated.clear()
+    cluster.network.mend()
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     assert cluster.rows(cut) == [(1, "note 1")]
 
 
 def test_reads_that_wait_are_told_of_in_the_status(cluster):
-    alone = followers(cluster)[0]
+    alone = cluster.followers()[0]
     for name in [name for name in cluster.names if name != alone]:
-        cluster.crash(name)
+        cluster.kill(name)
     client = cluster.client(alone)
-
-    def ask() -> None:
-        with pytest.raises(ClusterUnavailable):
-            client.refresh(timeout_s=2)
-
-    asking = threading.Thread(target=ask)
-    asking.start()
+    asking = cluster.begin(client.refresh, timeout_s=2)
     wait_until(lambda: cluster.status(alone)["queues"]["reads"] == 1, "the read to wait")
-    asking.join(NODE_TIMEOUT_S)
+    with pytest.raises(ClusterUnavailable):
+        asking.result()
     assert cluster.status(alone)["queues"]["reads"] == 0
 
 
 def test_a_refresh_outlives_the_loss_of_the_leader(cluster):
     lost = cluster.leader()
-    client = cluster.client(followers(cluster)[0])
-    cluster.crash(lost)
+    client = cluster.client(cluster.followers()[0])
+    cluster.kill(lost)
     assert client.refresh(timeout_s=NODE_TIMEOUT_S)

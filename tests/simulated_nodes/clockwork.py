@@ -1,20 +1,19 @@
 """One event loop for many processes, on which time jumps from one event to the next.
 
 A process' threads are greenlets: each runs until it waits. So everything happens in one thread of the
-operating system, in an order that the seed alone decides.
+operating system, in an order that the seed alone decides. When the test itself waits, it runs the loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import gc
 import heapq
 import itertools
 import random
-import sys
-import warnings
 from collections import deque
+from contextlib import suppress
+from queue import Empty
 from typing import Self
 
 from greenlet import getcurrent, greenlet
@@ -22,6 +21,7 @@ from greenlet import getcurrent, greenlet
 START_S = 1000.0
 EVENTS_AT_ONCE_MAX = 200_000
 """So much without time going on is a loop without end."""
+TEST_WAITS_S_MAX = 3600.0
 
 
 class Violation(Exception):
@@ -37,7 +37,9 @@ class Process:
         self.paused = False
         self.held: list[asyncio.Handle] = []
         """What was due during a pause."""
-        self.threads: set[Thread] = set()
+        self.threads: dict[Thread, None] = {}
+        self.connections: list = []
+        """Its connections to SQLite, which the end of a real process would close."""
         self._loop = loop
         self._rate = rate
         """Of its clock."""
@@ -70,6 +72,8 @@ class Process:
         self.held = []
         for thread in list(self.threads):
             thread.kill()
+        while self.connections:
+            self.connections.pop().close()
 
 
 PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
@@ -87,6 +91,9 @@ class Loop(asyncio.AbstractEventLoop):
         """How long a thread takes to begin, on average."""
         self.error: BaseException | None = None
         self.hub = getcurrent()
+        self.is_in_event = False
+        self.threads: dict[Thread, None] = {}
+        """Those that belong to no process."""
         self._tasks: list[asyncio.Task] = []
         """All of them: one that is forgotten in the middle would go through its last clauses."""
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
@@ -97,8 +104,10 @@ class Loop(asyncio.AbstractEventLoop):
         return self
 
     def __exit__(self, *exception: object) -> None:
-        asyncio._set_running_loop(None)
-        self._forget()
+        try:
+            self._forget()
+        finally:
+            asyncio._set_running_loop(None)
 
     def run(self, condition, timeout_s: float) -> bool:
         """Until it holds, or until so much time has gone by."""
@@ -127,7 +136,11 @@ class Loop(asyncio.AbstractEventLoop):
             process.held.append(handle)
             return
         self.events += 1
-        handle._run()
+        self.is_in_event = True
+        try:
+            handle._run()
+        finally:
+            self.is_in_event = False
         if self.error is not None:
             error, self.error = self.error, None
             raise error
@@ -170,16 +183,17 @@ class Loop(asyncio.AbstractEventLoop):
         return task
 
     def _forget(self) -> None:
-        """The run is over, and what was under way with it."""
-        before, sys.unraisablehook = sys.unraisablehook, lambda _: None
-        try:
-            with warnings.catch_warnings(action="ignore"):
-                self._tasks.clear()
-                self._timers.clear()
-                self.ready.clear()
-                gc.collect()
-        finally:
-            sys.unraisablehook = before
+        """End what was under way, so that nothing of it runs when the garbage is collected."""
+        while self.threads:
+            with suppress(Exception):
+                next(iter(self.threads)).kill()
+        for task in self._tasks:
+            task._log_destroy_pending = False
+            with suppress(Exception, PowerOff):
+                task.get_coro().close()
+        self._tasks.clear()
+        self._timers.clear()
+        self.ready.clear()
 
     def run_in_executor(self, executor, function, *arguments):
         future = self.create_future()
@@ -221,10 +235,16 @@ def the_loop() -> Loop:
     return loop
 
 
-def _wait(timeout_s: float | None = None) -> Waiter:
-    """Let others run until the waiter is woken, or the time is up."""
+def _is_event_loop() -> bool:
+    """Return whether the caller is a callback or a task, and neither a thread nor the test."""
+    loop = the_loop()
+    return getcurrent() is loop.hub and (loop.is_in_event or PROCESS.get() is not None)
+
+
+def _waiter(timeout_s: float | None) -> Waiter:
+    """Return a waiter for the calling thread, which the end of the timeout wakes."""
     loop, current, process = the_loop(), getcurrent(), PROCESS.get()
-    if current is loop.hub:
+    if _is_event_loop():
         raise Violation("the event loop would be held up")
     if process is not None and not process.alive:
         raise PowerOff
@@ -241,6 +261,14 @@ class Waiter:
         self._thread = thread
         self._is_over = False
         self.timer: asyncio.TimerHandle | None = None
+
+    def wait(self) -> None:
+        """Let others run until this waiter is woken."""
+        loop = the_loop()
+        if self._thread is not loop.hub:
+            loop.hub.switch()
+        elif not loop.run(lambda: self._is_over, TEST_WAITS_S_MAX):
+            raise Violation("the test waits for ever")
 
     def wake(self) -> None:
         """Called on the loop."""
@@ -270,9 +298,8 @@ class Thread:
     def start(self) -> None:
         loop, process = the_loop(), PROCESS.get()
         self.ident = id(self)
-        self._process = process
-        if process is not None:
-            process.threads.add(self)
+        self._owner = process or loop
+        self._owner.threads[self] = None
         self._greenlet.parent = loop.hub
         self._greenlet.gr_context = contextvars.copy_context()
         Waiter(self._greenlet).wake_later()
@@ -283,8 +310,7 @@ class Thread:
         except PowerOff:
             pass
         finally:
-            if self._process is not None:
-                self._process.threads.discard(self)
+            self._owner.threads.pop(self, None)
         self._ended.set()
 
     def is_alive(self) -> bool:
@@ -294,12 +320,11 @@ class Thread:
         self._ended.wait(timeout)
 
     def kill(self) -> None:
-        """Its process has ended."""
-        if self._greenlet and not self._greenlet.dead and self._greenlet is not getcurrent():
+        """Its process has ended, or the whole run."""
+        if not self._greenlet.dead and self._greenlet is not getcurrent():
             self._greenlet.parent = getcurrent()
             self._greenlet.throw()
-        if self._process is not None:
-            self._process.threads.discard(self)
+        self._owner.threads.pop(self, None)
 
 
 class PowerOff(BaseException):
@@ -324,8 +349,8 @@ class Event:
 
     def wait(self, timeout=None) -> bool:
         if not self._is_set and (timeout is None or timeout > 0):
-            self._waiters.append(_wait(timeout))
-            the_loop().hub.switch()
+            self._waiters.append(waiter := _waiter(timeout))
+            waiter.wait()
         return self._is_set
 
 
@@ -343,12 +368,11 @@ class SimpleQueue:
     def get(self, block=True, timeout=None):
         while not self._items:
             self._arrived = Event()
-            self._arrived.wait()
+            if not block or not self._arrived.wait(timeout):
+                raise Empty
         return self._items.popleft()
 
     def get_nowait(self):
-        from queue import Empty
-
         if not self._items:
             raise Empty
         return self._items.popleft()
@@ -359,6 +383,30 @@ class SimpleQueue:
 
 def sleep(seconds: float) -> None:
     """In place of `time.sleep`."""
-    if getcurrent() is not the_loop().hub:
-        _wait(seconds)
-        the_loop().hub.switch()
+    if not _is_event_loop():
+        _waiter(seconds).wait()
+
+
+class Call:
+    """A function that runs in a thread, as one that a `ThreadPoolExecutor` was given."""
+
+    def __init__(self, function, *arguments, **options) -> None:
+        self._error: Exception | None = None
+        self._thread = Thread(target=self._run, args=(function, arguments, options))
+        self._thread.start()
+
+    def _run(self, function, arguments, options) -> None:
+        try:
+            self._result = function(*arguments, **options)
+        except Exception as error:
+            self._error = error
+
+    def done(self) -> bool:
+        return not self._thread.is_alive()
+
+    def result(self):
+        """Wait for the function. Return what it returns, or raise what it raises."""
+        self._thread.join()
+        if self._error is not None:
+            raise self._error
+        return self._result

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from tests.harness import damage
 from tests.simulated_nodes.clockwork import Violation, sleep
-from tests.simulated_nodes.machine import COMPARE_S, GROUP, Disk
+from tests.simulated_nodes.machine import GROUP, Disk
 
 HEALING_S = 100.0
+COMPARE_S = 20.0
+"""Between two comparisons of the databases."""
 
 
 def amid_faults(world) -> None:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
 import shutil
 import struct
 import traceback
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from raftdjango.conf import Settings
@@ -13,7 +18,8 @@ from raftdjango.node.errors import StartRefused
 from raftdjango.node.healing import marks
 from raftdjango.node.process import RaftNode
 from raftdjango.wire.peer_pb2 import Join
-from tests.simulated_nodes.clockwork import PowerOff, Process, the_loop
+from tests.harness.damage import beside
+from tests.simulated_nodes.clockwork import PowerOff, Process, Violation, the_loop
 from tests.storage.disks import PowerCut, PowerCutDisk
 
 GROUP = "default"
@@ -21,8 +27,14 @@ NEVER = 1 << 60
 WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24
 CHECKPOINT_INFO = 96
 """Where SQLite's shared memory says how many frames are in the database file."""
-COMPARE_S = 20.0
-"""Between two comparisons of the databases."""
+
+
+def descriptors_in(folder: Path) -> Iterator[int]:
+    """Yield the descriptors with which the real process has opened files in a folder."""
+    for link in list(Path("/proc/self/fd").iterdir()):
+        with suppress(FileNotFoundError):  # That of the listing itself is closed by now.
+            if os.readlink(link).startswith(f"{folder}/"):  # noqa: PTH115
+                yield int(link.name)
 
 
 class Disk(PowerCutDisk):
@@ -35,6 +47,11 @@ class Disk(PowerCutDisk):
 
     def noise(self, length: int) -> bytes:
         return self._rng.randbytes(length)
+
+    def write(self, file, data: bytes, offset: int) -> None:
+        if not self._machine.free_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        super().write(file, data, offset)
 
     def _operation(self) -> None:
         if not self._machine.is_up:
@@ -51,35 +68,42 @@ class Disk(PowerCutDisk):
 class Machine:
     """Survives its processes: name, address, files."""
 
-    def __init__(self, world, name: str, nodes: dict[str, str], *, joins: bool = False) -> None:
-        self.world = world
+    def __init__(self, cluster, name: str, settings: Settings) -> None:
+        self.cluster = cluster
         self.name = name
-        self.rng = random.Random(f"machine {world.seed} {name}")
-        self.folder: Path = world.folder / name
+        self.rng = cluster.rng_of(f"machine {name}")
+        self.folder: Path = cluster.folder / name
         self.folder.mkdir()
-        self.database = self.folder / "db.sqlite3"
-        self.settings = Settings(
-            node_id=name,
-            nodes=nodes,
-            data_dir=self.folder / "raft",
-            election_timeout_ms=300,
-            heartbeat_ms=50,
-            verify_hours=COMPARE_S / 3600,
-            auto_resync=True,
-        )
-        self.joins = joins
+        self.databases = {
+            group: self.folder / f"{'db' if group == GROUP else group}.sqlite3"
+            for group in cluster.groups
+        }
+        self.database = self.databases[GROUP]
+        self.settings = settings
+        """A change takes effect at the next start, as does one of `joins` and `observes`."""
+        self.joins = self.observes = False
+        """Whether its raftnode is started with `--join`, and with `--observer`."""
         self.is_stray = False
         """Whether it is outside the cluster, so that its log and its leader are not compared."""
         self.disk = Disk(self, self.rng)
+        self.free_bytes = 100 << 30
+        """What its raftnode finds free on the disk. At 0, writing the log fails."""
+        self.before_applying: Callable[[], object] | None = None
+        """Its applier calls this before each batch. It may wait, or raise a fault."""
         self.process: Process | None = None
         self.node: RaftNode | None = None
-        self.failures: list[str] = []
-        """Why raftnodes of this machine have ended by themselves."""
+        self.has_started = False
+        """Whether its latest raftnode has opened its files and begun to serve."""
+        self.is_announced = False
+        """Whether that raftnode has said that it is ready."""
+        self.refusal: StartRefused | None = None
+        self.failure = ""
+        """Why that raftnode has ended by itself."""
         self.power_cuts = 0
-        self._synced = (b"", 0)
-        """Salt and size of SQLite's write-ahead log when it was last synced."""
+        self._synced: dict[Path, tuple[bytes, int]] = {}
+        """Salt and size of each of SQLite's write-ahead logs when it was last synced."""
         self._synced_marks: dict[Path, bytes] = {}
-        world.network.machines[self.settings.url] = self
+        cluster.network.machines[settings.url] = self
 
     @property
     def is_up(self) -> bool:
@@ -99,8 +123,15 @@ class Machine:
         shutil.rmtree(self.folder)
         self.folder.mkdir()
         self.disk = Disk(self, self.rng)
-        self._synced = b"", 0
-        self.joins = True
+        self._synced.clear()
+
+    def move(self, url: str) -> None:
+        """Give the machine another address, also in its own `NODES`."""
+        machines, settings = self.cluster.network.machines, self.settings
+        if machines.get(settings.url) is self:
+            del machines[settings.url]
+        machines[url] = self
+        self.settings = replace(settings, nodes={**settings.nodes, settings.node_id: url})
 
     def state(self) -> str:
         """For people."""
@@ -128,30 +159,29 @@ class Machine:
             return
         self.process = Process(the_loop(), self.name, self.rng.uniform(0.98, 1.02))
         self.process.machine = self
+        self.node, self.refusal, self.failure = None, None, ""
+        self.has_started = self.is_announced = False
         self.process.run(lambda: the_loop().create_task(self._run(self.process)))
 
     async def _run(self, process: Process) -> None:
-        join = Join(url=self.settings.url) if self.joins else None
-        self.node = RaftNode(self.settings, {GROUP: self.database}, join=join)
+        join = Join(url=self.settings.url, observer=self.observes) if self.joins else None
         try:
+            self.node = RaftNode(self.settings, self.databases, join=join)
             await self.node.start()
-            await self.node.run()
-            why = self.node.failure
-        except StartRefused as refused:
-            why = f"refused to start: {refused}"
+            self.has_started = True
+            await self.node.run(on_ready=lambda: setattr(self, "is_announced", True))
+            self.failure = self.node.failure
+        except StartRefused as refusal:
+            self.refusal, self.failure = refusal, f"{refusal}"
         except Exception:
-            why = traceback.format_exc()
-        process.alive = False
-        for group in self.node.groups.values():
-            group.opened.connection.close()  # The end of a process frees an applier's lock, too.
-        if why:
-            self.failures.append(why)
-        self.world.on_end(self, why)
+            the_loop().error = Violation(f"{self.name} crashes: {traceback.format_exc()}")
+        self._release()
+        self.cluster.on_end(self)
 
     def stop(self) -> None:
         """In good order; a while later it has ended."""
         if self.is_up:
-            self.process.run(self.node.request_stop)
+            self.process.after(0, lambda: self.node.request_stop())
 
     def kill(self) -> None:
         """End the raftnode as it stands; the operating system keeps what was written."""
@@ -163,33 +193,34 @@ class Machine:
         self.power_cuts += 1
         self._end()
         self.disk.lose(self.rng)
-        self._lose_frames()
-        path = self.settings.group_dir(GROUP) / marks.FILE
-        if self.power_cuts % 2 and path.exists():
-            path.write_bytes(self._synced_marks.get(path, b""))
+        for group, database in self.databases.items():
+            self._lose_frames(beside(database, "-wal"))
+            path = self.settings.group_dir(group) / marks.FILE
+            if self.power_cuts % 2 and path.exists():
+                path.write_bytes(self._synced_marks.get(path, b""))
 
     def _end(self) -> None:
-        self.process.alive = False
         # Closing a database tidies up; a process that is killed closes nothing.
-        log = self.database.with_name(self.database.name + "-wal")
-        kept = {path: path.read_bytes() for path in (self.database, log) if path.exists()}
-        shared = self.database.with_name(self.database.name + "-shm")
-        if shared.exists() and log in kept:
-            self._note_checkpoint(kept[log], shared.read_bytes())
-        self.process.end()
-        for group in self.node.groups.values() if self.node is not None else ():
-            group.uploads.close()
-            group.snapshots.close()
-            group.opened.store.close()
-            group.opened.marks.close()
-            group.opened.connection.close()
-        if self.node is not None:
-            self.node._lock.release()
+        kept = {}
+        for database in self.databases.values():
+            log, shared = beside(database, "-wal"), beside(database, "-shm")
+            kept |= {path: path.read_bytes() for path in (database, log) if path.exists()}
+            if shared.exists() and log in kept:
+                self._note_checkpoint(log, kept[log], shared.read_bytes())
+        self._release()
         for path, content in kept.items():
-            # Another file: to what a thread has left open, SQLite would else add what comes next in this process.
+            # Another file: to what a worker has left open, SQLite would else add what comes next in this process.
             path.unlink(missing_ok=True)
             path.write_bytes(content)
-        shared.unlink(missing_ok=True)
+        for database in self.databases.values():
+            beside(database, "-shm").unlink(missing_ok=True)
+
+    def _release(self) -> None:
+        """Free the threads, connections and file locks of a process that has ended."""
+        self.process.end()
+        for descriptor in descriptors_in(self.settings.data_dir):
+            # The number stays taken, since the process' objects may yet close it.
+            os.dup2(self.cluster.closed_file, descriptor)
 
     # -- what of the database survives a power cut
 
@@ -197,32 +228,32 @@ class Machine:
         """A file was synced by the raftnode's own code."""
         if path.name == marks.FILE:
             self._synced_marks[path] = path.read_bytes()
-        elif path.name == GROUP and not (path / marks.FILE).exists():
-            self._synced_marks.clear()
+        elif path.name in self.databases and not (path / marks.FILE).exists():
+            self._synced_marks.pop(path / marks.FILE, None)
         elif path.name.endswith("-wal"):
             content = path.read_bytes()
-            self._synced = content[16:24], len(content)
+            self._synced[path] = content[16:24], len(content)
 
-    def _note_checkpoint(self, log: bytes, shared: bytes) -> None:
+    def _note_checkpoint(self, path: Path, log: bytes, shared: bytes) -> None:
         """Frames that are in the database file were synced, also when SQLite forgets that at a restart."""
         salt = log[16:24]
         if len(shared) > CHECKPOINT_INFO and shared[32:40] == salt:
             frame = struct.unpack_from(">I", log, 8)[0] + FRAME_HEADER_BYTES
             size = WAL_HEADER_BYTES + frame * struct.unpack_from("=I", shared, CHECKPOINT_INFO)[0]
-            if self._synced[0] != salt or self._synced[1] < size:
-                self._synced = salt, size
+            synced_salt, synced_size = self._synced.get(path, (b"", 0))
+            if synced_salt != salt or synced_size < size:
+                self._synced[path] = salt, size
 
-    def _lose_frames(self) -> None:
+    def _lose_frames(self, path: Path) -> None:
         """SQLite syncs its log only before a checkpoint: what came later may be lost, in any order."""
-        path = self.database.with_name(self.database.name + "-wal")
         if not path.exists() or path.stat().st_size <= WAL_HEADER_BYTES:
             return
         content = bytearray(path.read_bytes())
-        salt, size = self._synced
+        salt, size = self._synced.get(path, (b"", 0))
         durable = max(size, WAL_HEADER_BYTES) if salt == content[16:24] else WAL_HEADER_BYTES
         if durable >= len(content):
             return
-        self.world.coverage["database lost its newest transactions"] += 1
+        self.cluster.coverage["database lost its newest transactions"] += 1
         del content[self.rng.randint(durable, len(content)) :]
         if len(content) > durable and self.rng.random() < 0.3:
             at = self.rng.randrange(durable, len(content))

@@ -6,6 +6,8 @@ It carries what a node's `Transport` has judged, and hands it to the other's, wh
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
+from collections.abc import Callable
 
 import requests
 
@@ -27,34 +29,64 @@ OTHER_CONNECTION = 0.05
 """So many requests may overtake others."""
 
 
+def _unchanged(sender: str, to: str, item: object) -> object:
+    return item
+
+
 class Network:
     """Machines by URL, and what lies between them."""
 
-    def __init__(self, rng, plan) -> None:
+    def __init__(self, rng) -> None:
         self._rng = rng
-        self._plan = plan
+        self.latency_s = 0.001
+        """The longest usual time from one machine to another."""
+        self.loss = 0.0
+        """The share of requests that are lost."""
+        self.stall = 0.0
+        """The share of requests that take up to twenty times as long."""
         self.machines: dict[str, object] = {}
         """Who answers at an address."""
         self.cut: set[tuple[str, str]] = set()
         """(from, to): nothing gets through."""
-        self.lossy = True
+        self.lossy = False
+        """Whether requests are lost, stall, and overtake each other."""
+        self.sent: Counter[str] = Counter()
+        """The items that the nodes have sent, by the name of their type."""
+        self.carry: Callable[[str, str, object], object] = _unchanged
+        """Returns an item as it will arrive, or None if it is lost."""
+
+    def cut_between(self, one: str, other: str) -> None:
+        self.cut |= {(one, other), (other, one)}
+
+    def isolate(self, name: str) -> None:
+        """Cut a machine off from all others."""
+        for machine in self.machines.values():
+            self.cut_between(name, machine.name)
+
+    def lose(self, is_lost: Callable[[str, str, object], bool]) -> None:
+        """Lose, unnoticed by its sender, each item for which `is_lost(sender, to, item)` holds."""
+        self.carry = lambda sender, to, item: None if is_lost(sender, to, item) else item
+
+    def mend(self) -> None:
+        """End all cuts, and carry every item as it is."""
+        self.cut.clear()
+        self.carry = _unchanged
 
     def delay_s(self) -> float:
         """From one machine to another."""
-        plan, rng = self._plan, self._rng
-        if self.lossy and rng.random() < plan.stall:
-            return rng.uniform(0, 20 * plan.latency_s)
-        return rng.uniform(0.2, 1.0) * plan.latency_s
+        if self.lossy and self._rng.random() < self.stall:
+            return self._rng.uniform(0, 20 * self.latency_s)
+        return self._rng.uniform(0.2, 1.0) * self.latency_s
 
     def loses(self, sender: str, to: str) -> bool:
-        return (sender, to) in self.cut or (self.lossy and self._rng.random() < self._plan.loss)
+        return (sender, to) in self.cut or (self.lossy and self._rng.random() < self.loss)
 
     def group_at(self, url: str, group: str):
         """The machine there, and its group if it is served."""
         machine = self.machines.get(url)
         if machine is None or not machine.is_up:
             return machine, None
-        served = machine.node.groups.get(group)
+        served = machine.node and machine.node.groups.get(group)
         return machine, served if served is not None and served._started else None
 
 
@@ -90,7 +122,17 @@ class SimulatedLink:
     def flush(self) -> None:
         items, self._queued = self._queued, []
         if items and self._runs:
-            Request(self, items).leave()
+            network, sender = the_loop().network, PROCESS.get().name
+            network.sent.update(type(item).__name__ for item in items)
+            carried = (network.carry(sender, self.receiver, item) for item in items)
+            if items := [item for item in carried if item is not None]:
+                Request(self, items).leave()
+
+    @property
+    def receiver(self) -> str:
+        """The name of the machine at the peer's address, or "" if there is none."""
+        machine = the_loop().network.machines.get(self.peer.url)
+        return "" if machine is None else machine.name
 
     def arrival_s(self, network: Network, items) -> float:
         """One connection keeps its order; a node has several. Without faults, locks begin and end on one of them."""
@@ -141,9 +183,9 @@ class Request:
 
     def leave(self) -> None:
         loop, link = the_loop(), self._link
-        if (self._sender.name, link.peer.node_id) in self._network.cut:
+        if (self._sender.name, link.receiver) in self._network.cut:
             self._is_lost()
-        elif self._network.loses(self._sender.name, link.peer.node_id):
+        elif self._network.loses(self._sender.name, link.receiver):
             self._sender.after(self._network.delay_s(), link.cut_off)
         else:
             due_s = link.arrival_s(self._network, self._items)

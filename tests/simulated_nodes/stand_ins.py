@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import importlib
 import os
 import pkgutil
 import queue
 import random
+import shutil
+import sqlite3
 import sys
 import threading
 import time
@@ -17,13 +20,14 @@ from types import ModuleType, SimpleNamespace
 
 import raftdjango.node
 from raftcore.storage.wal import WriteAheadLog
+from raftdjango.applier import Applier
 from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
 from raftdjango.node import group, process, startup
 from raftdjango.node.healing import marks, standby
 from raftdjango.node.snapshots import receive
 from raftdjango.node.transport import copy_client, inquiries, transport
-from tests.node.network import NoHttpServer
+from tests import waiting
 from tests.simulated_nodes import clockwork
 from tests.simulated_nodes.clockwork import PROCESS, the_loop
 from tests.simulated_nodes.network import BlockingCalls, SimulatedLink, why_not_at
@@ -31,6 +35,7 @@ from tests.simulated_nodes.worker_socket import SimulatedStream, SimulatedWorker
 
 EPOCH_S = 1_700_000_000.0
 SEGMENT_BYTES = 64 * 1024
+DISK_BYTES = 200 << 30
 
 
 class Module(ModuleType):
@@ -43,6 +48,18 @@ class Module(ModuleType):
 
     def __getattr__(self, name):
         return getattr(self._real, name)
+
+
+class NoHttpServer:
+    """In place of `HttpServer`: `network.py` calls what its views would."""
+
+    certificate = None
+
+    async def start(self) -> None:
+        pass
+
+    async def stop(self) -> None:
+        pass
 
 
 class Called:
@@ -70,13 +87,26 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
         if running is not None:
             running.machine.on_sync(Path(f"/proc/self/fd/{descriptor}").readlink())
 
+    def connect(path, **options) -> sqlite3.Connection:
+        connection, running = sqlite3.connect(path, **options), PROCESS.get()
+        if running is not None and path != ":memory:":  # A module keeps one of these.
+            running.connections.append(connection)
+        return connection
+
+    def disk_usage(folder):
+        if (running := PROCESS.get()) is None:
+            return shutil.disk_usage(folder)
+        return SimpleNamespace(total=DISK_BYTES, free=running.machine.free_bytes)
+
     return {
+        "shutil": Module(shutil, disk_usage=disk_usage),
+        "sqlite3": Module(sqlite3, connect=connect),
         "time": Module(
             time,
             monotonic=now,
             monotonic_ns=lambda: int(now() * 1e9),
-            time=lambda: EPOCH_S + now(),
-            time_ns=lambda: int((EPOCH_S + now()) * 1e9),
+            time=lambda: EPOCH_S + the_loop().now_s,
+            time_ns=lambda: int((EPOCH_S + the_loop().now_s) * 1e9),
             sleep=clockwork.sleep,
         ),
         "threading": Module(threading, Thread=clockwork.Thread, Event=clockwork.Event),
@@ -97,6 +127,18 @@ def _open_log(folder, **options):
     )
 
 
+def _apply_batch(applier, entries, apply=Applier.apply_batch):
+    if before := PROCESS.get().machine.before_applying:
+        before()
+    return apply(applier, entries)
+
+
+def _apply_at_once(applier, entries, apply=Applier.apply_at_once):
+    # The event loop must not wait, so it leaves the entries to the applier's thread.
+    return None if PROCESS.get().machine.before_applying else apply(applier, entries)
+
+
+@functools.cache
 def _import_all() -> None:
     for found in pkgutil.walk_packages(raftdjango.node.__path__, "raftdjango.node."):
         importlib.import_module(found.name)
@@ -119,6 +161,10 @@ def installed(rng: random.Random):
                 put(module, name, stand_in)
         if module.__dict__.get("SimpleQueue") is queue.SimpleQueue:
             put(module, "SimpleQueue", clockwork.SimpleQueue)
+    put(waiting, "time", stand_ins["time"])
+    # A look at the status costs more processor time than 50 ms of an idle cluster.
+    put(waiting, "PAUSE_S_MIN", 0.05)
+    put(waiting, "PAUSE_S_MAX", 1.0)
     # Otherwise a run would depend on the seeds that its process has run before.
     put(proposal_ids, "_pid", -1)
     put(proposal_ids, "_counter", 0)
@@ -132,6 +178,8 @@ def installed(rng: random.Random):
     put(inquiries, "PostClient", BlockingCalls)
     put(inquiries, "_why_not_at", why_not_at)
     put(startup, "WriteAheadLog", SimpleNamespace(open=_open_log))
+    put(Applier, "apply_batch", _apply_batch)
+    put(Applier, "apply_at_once", _apply_at_once)
     put(marks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
     try:
         yield

@@ -54,13 +54,12 @@ def amid_faults(world) -> None:
 
 
 def _stray(world, name: str, *, joins: bool) -> Machine:
-    machine = Machine(world, name, {name: f"http://{name}"}, joins=joins)
+    machine = world.add(name, nodes={name: f"http://{name}"}, joins=joins)
     machine.is_stray = True
     return machine
 
 
 def _write(world, machine: Machine, table: str) -> bool:
-    sleep(0.001)  # Until its process has begun, a machine still shows the former raftnode.
     while not machine.serves:
         sleep(0.001)
     worker = Worker(world, machine, 0)

@@ -30,9 +30,9 @@ _execute = statements.execute_pinned
 def execute(connection, pinning, statement):
     """In place of `execute_pinned`."""
     machine = PROCESS.get().machine
-    if statement.sql == INSERT and not machine.world.is_quiet:
+    if statement.sql == INSERT and not machine.cluster.is_quiet:
         text = statement.parameters[1]
-        rng = random.Random(f"{machine.world.seed} {machine.name} {text}")
+        rng = random.Random(f"{machine.cluster.seed} {machine.name} {text}")
         does = rng.choice(KINDS[text.split()[0]])
         if does == "fail":
             raise ValueError("nobody has foreseen this")

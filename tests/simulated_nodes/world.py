@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import logging
 import random
-import shutil
-import tempfile
-from collections import Counter
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
-from pathlib import Path
+from unittest import mock
 
 from raftdjango.applier import statements
 from raftdjango.applier.digests import tables_digest
@@ -31,12 +28,12 @@ from raftdjango.node.raft import applier_runner, compaction, log_writer
 from raftdjango.node.snapshots.uploaded import UploadedFiles
 from raftdjango.write_lock.leader import SILENCE_S
 from tests.simulated_nodes import damage, files, slow_entries, strays, stuck_entries
-from tests.simulated_nodes.clockwork import PROCESS, Event, Loop, Thread, Violation, sleep
-from tests.simulated_nodes.machine import COMPARE_S, GROUP, Machine
-from tests.simulated_nodes.network import Network
-from tests.simulated_nodes.stand_ins import installed
+from tests.simulated_nodes.clockwork import PROCESS, Event, Thread, Violation, sleep
+from tests.simulated_nodes.cluster import Cluster
+from tests.simulated_nodes.damage import COMPARE_S
+from tests.simulated_nodes.machine import GROUP, Machine
 from tests.simulated_nodes.transactions import COUNTERS
-from tests.simulated_nodes.workers import Worker
+from tests.simulated_nodes.workers import Promises, Worker
 
 FORMING_S = 60.0
 NODES_MAX = 9
@@ -85,17 +82,15 @@ class Failed(AssertionError):
     """A seed under which a promise is broken."""
 
 
-class World:
-    """One run."""
+class World(Cluster):
+    """A cluster whose script a seed draws."""
 
     def __init__(self, seed: int) -> None:
-        self.seed = seed
-        self.plan = Plan.draw(self.rng_of("plan"))
-        self.coverage: Counter[str] = Counter()
-        self.loop = Loop(seed)
-        self.loop.wakes_s = self.plan.wakes_s
-        self.loop.channels = {}
-        self.network = self.loop.network = Network(self.rng_of("network"), self.plan)
+        super().__init__(0, seed=seed, verify_hours=COMPARE_S / 3600, auto_resync=True)
+        self.plan = plan = Plan.draw(self.rng_of("plan"))
+        self.loop.wakes_s = plan.wakes_s
+        self.network.latency_s, self.network.lossy = plan.latency_s, True
+        self.network.loss, self.network.stall = plan.loss, plan.stall
         self.rng = self.rng_of("faults")
         # A seed with few kinds gets deeper into each than one with all.
         self.faults = self.rng.sample(FAULTS, self.rng.randint(1, len(FAULTS)))
@@ -125,14 +120,10 @@ class World:
         self.applied: dict[int, tuple] = {}
         """What the first node to apply an entry made of it, by index."""
 
-    def rng_of(self, what: str) -> random.Random:
-        return random.Random(f"{what} {self.seed}")
-
     # -- a run
 
     def run(self) -> None:
         """Raises `Failed`."""
-        self.folder = Path(tempfile.mkdtemp(prefix="sim", dir="/dev/shm"))
         watched = {
             (compaction, "LOG_COMPACT_BYTES"): 100_000,
             (compaction, "LOG_HELD_UP_BYTES"): 200_000,
@@ -149,51 +140,40 @@ class World:
         if self.plan.by_threads:
             watched[log_writer, "LOG_INLINE_ENTRIES_MAX"] = 0
             watched[applier_runner, "APPLY_INLINE_ENTRIES_MAX"] = 0
-        before = {(where, name): getattr(where, name) for where, name in watched}
         self.leaders: dict[int, str] = {}
         try:
-            with installed(self.rng_of("modules")):
+            with ExitStack() as stack:
                 for (where, name), what in watched.items():
-                    setattr(where, name, what)
-                with self.loop:
+                    stack.enter_context(mock.patch.object(where, name, what))
+                with self:
                     self._run()
         except Exception as error:
             raise Failed(f"seed {self.seed}, {self.loop.now_s - 1000:.3f} s: {error!r}") from error
-        finally:
-            for (where, name), what in before.items():
-                setattr(where, name, what)
-            shutil.rmtree(self.folder, ignore_errors=True)
 
     def _run(self) -> None:
-        from tests.simulated_nodes.workers import Promises
-
         plan = self.plan
         self.promises = Promises()
         nodes = {f"n{number + 1}": f"http://n{number + 1}" for number in range(plan.nodes)}
-        self.machines = [Machine(self, name, nodes) for name in nodes]
+        self.machines = [self.add(name, nodes=nodes) for name in nodes]
         self.next_number = plan.nodes + 1
         self.leaving: set[str] = set()
         """Machines that were told to, and may not know."""
         self.ended = 0
-        try:
-            self._in_a_thread(self._form, FORMING_S)
-            threads = [Thread(target=self._work, args=(number,)) for number in range(plan.workers)]
-            if self.has_slow_entries:
-                threads.append(Thread(target=self._propose_slow_entry))
-            if self.has_stuck_entries:
-                threads.append(Thread(target=self._propose_stuck_entries))
-            if self.has_damage:
-                threads.append(Thread(target=self._damage_files))
-            if self.has_strays:
-                threads.append(Thread(target=self._start_strays))
-            self._started = threads
-            self._in_a_thread(self._disturb, plan.duration_s + 60)
-            self._in_a_thread(self._calm_down, 2 * CALM_S)
-            self._in_a_thread(self._take_turns, CALM_S)
-            self._check()
-        finally:
-            for machine in self.machines:
-                machine.kill()
+        self._in_a_thread(self._form, FORMING_S)
+        threads = [Thread(target=self._work, args=(number,)) for number in range(plan.workers)]
+        if self.has_slow_entries:
+            threads.append(Thread(target=self._propose_slow_entry))
+        if self.has_stuck_entries:
+            threads.append(Thread(target=self._propose_stuck_entries))
+        if self.has_damage:
+            threads.append(Thread(target=self._damage_files))
+        if self.has_strays:
+            threads.append(Thread(target=self._start_strays))
+        self._started = threads
+        self._in_a_thread(self._disturb, plan.duration_s + 60)
+        self._in_a_thread(self._calm_down, 2 * CALM_S)
+        self._in_a_thread(self._take_turns, CALM_S)
+        self._check()
 
     def _in_a_thread(self, work, timeout_s: float) -> None:
         done = Event()
@@ -310,6 +290,7 @@ class World:
             self.coverage["a machine lost its disk"] += 1
             machine.kill()
             machine.wipe()
+            machine.joins = True
             self._later(machine.start)
 
     def _add_a_machine(self, away: Machine) -> None:
@@ -322,7 +303,7 @@ class World:
             name = f"n{self.next_number}"
             self.next_number += 1
             nodes = {m.name: m.settings.url for m in self.machines} | {name: f"http://{name}"}
-            self.machines.append(Machine(self, name, nodes, joins=True))
+            self.machines.append(self.add(name, nodes=nodes, joins=True))
             self.machines[-1].start()
 
     def _remove_a_machine(self, machine: Machine) -> None:
@@ -360,8 +341,9 @@ class World:
     def _later(self, what) -> None:
         self.loop.in_the_world(self.rng.choice((0.01, 0.3, 1.0, 4.0)) * self.rng.random(), what)
 
-    def on_end(self, machine: Machine, why: str) -> None:
+    def on_end(self, machine: Machine) -> None:
         """A raftnode has ended by itself or in good order; its supervisor starts it again."""
+        why = machine.failure
         if machine.is_stray:
             self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
             return

@@ -39,7 +39,7 @@ class Process:
         """What was due during a pause."""
         self.threads: dict[Thread, None] = {}
         self.connections: list = []
-        """Its connections to SQLite, which the end of a real process would close."""
+        """Its connections to SQLite and to other machines, which the end of a real process would close."""
         self._loop = loop
         self._rate = rate
         """Of its clock."""

@@ -113,16 +113,25 @@ class Cluster:
 
     @property
     def names(self) -> list[str]:
-        return list(self._machines)
+        """The names of the machines that are no replicas."""
+        return [name for name, machine in self._machines.items() if not machine.follows]
+
+    @property
+    def replicas(self) -> list[str]:
+        return [name for name, machine in self._machines.items() if machine.follows]
 
     @property
     def running(self) -> list[str]:
         return [name for name, machine in self._machines.items() if machine.is_up]
 
     @property
+    def _running_members(self) -> list[str]:
+        return [name for name in self.names if self[name].is_up]
+
+    @property
     def urls(self) -> dict[str, str]:
         """The address of each node id, as `NODES` has them."""
-        return {each.settings.node_id: each.settings.url for each in self._machines.values()}
+        return {self.settings(name).node_id: self[name].url for name in self.names}
 
     def add(
         self,
@@ -140,6 +149,14 @@ class Cluster:
         machine = Machine(self, name, Settings(**given, **self._settings | settings))
         machine.joins = joins
         self._machines[name] = machine
+        return machine
+
+    def add_replica(self, name: str, follow: str, *, start: bool = True, **settings) -> Machine:
+        """Add a machine that follows a member or a replica, and start it without waiting."""
+        machine = self.add(name, **{"nodes": self.urls, **settings})
+        machine.follows = [f"http://{follow}"]
+        if start:
+            machine.start()
         return machine
 
     def settings(self, name: str) -> Settings:
@@ -176,7 +193,7 @@ class Cluster:
 
         A machine that joins answers only once it has been let in.
         """
-        machines = [self[name] for name in names or self.names]
+        machines = [self[name] for name in names or self._machines]
         for machine in machines:
             machine.start()
         for machine in machines if wait else ():
@@ -200,7 +217,7 @@ class Cluster:
 
     def kill(self, *names: str) -> None:
         """End raftnodes at once. What they have written stays, unlike after `lose_power`."""
-        for name in names or self.names:
+        for name in names or self._machines:
             self[name].kill()
 
     def await_end(self, name: str) -> str:
@@ -253,7 +270,7 @@ class Cluster:
         """Wait until these nodes are ready and agree that one of them leads. Return its name."""
 
         def agreed() -> str | None:
-            statuses = {name: self.status(name, group) for name in names or self.running}
+            statuses = {name: self.status(name, group) for name in names or self._running_members}
             leaders = {status.get("ready") and status["leader"] for status in statuses.values()}
             leading = [name for name, status in statuses.items() if status.get("role") == "leader"]
             return leading[0] if all(leaders) and len(leaders) == len(leading) == 1 else None
@@ -261,9 +278,9 @@ class Cluster:
         return wait_until(agreed, "a leader")
 
     def followers(self) -> list[str]:
-        """Wait for a leader, and return the names of the other running nodes."""
+        """Wait for a leader, and return the names of the other running members."""
         leader = self.leader()
-        return [name for name in self.running if name != leader]
+        return [name for name in self._running_members if name != leader]
 
     def settle(self, *names: str) -> None:
         """Wait until these nodes have applied the leader's whole log, and told each other so."""

@@ -17,6 +17,7 @@ from raftdjango.conf import Settings
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.healing import marks
 from raftdjango.node.process import RaftNode
+from raftdjango.node.replica.process import ReplicaNode
 from raftdjango.wire.peer_pb2 import Join
 from tests.harness.damage import beside
 from tests.simulated_nodes.clockwork import PowerOff, Process, Violation, the_loop
@@ -83,6 +84,8 @@ class Machine:
         """A change takes effect at the next start, as does one of `joins` and `observes`."""
         self.joins = self.observes = False
         """Whether its raftnode is started with `--join`, and with `--observer`."""
+        self.follows: list[str] = []
+        """The URLs after `--follow`. With one, its raftnode is a replica."""
         self.is_stray = False
         """Whether it is outside the cluster, so that its log and its leader are not compared."""
         self.disk = Disk(self, self.rng)
@@ -91,7 +94,7 @@ class Machine:
         self.before_applying: Callable[[], object] | None = None
         """Its applier calls this before each batch. It may wait, or raise a fault."""
         self.process: Process | None = None
-        self.node: RaftNode | None = None
+        self.node: RaftNode | ReplicaNode | None = None
         self.has_started = False
         """Whether its latest raftnode has opened its files and begun to serve."""
         self.is_announced = False
@@ -103,7 +106,11 @@ class Machine:
         self._synced: dict[Path, tuple[bytes, int]] = {}
         """Salt and size of each of SQLite's write-ahead logs when it was last synced."""
         self._synced_marks: dict[Path, bytes] = {}
-        cluster.network.machines[settings.url] = self
+        cluster.network.machines[self.url] = self
+
+    @property
+    def url(self) -> str:
+        return self.settings.nodes.get(self.settings.node_id, f"http://{self.name}")
 
     @property
     def is_up(self) -> bool:
@@ -164,9 +171,12 @@ class Machine:
         self.process.run(lambda: the_loop().create_task(self._run(self.process)))
 
     async def _run(self, process: Process) -> None:
-        join = Join(url=self.settings.url, observer=self.observes) if self.joins else None
+        join = Join(url=self.url, observer=self.observes) if self.joins else None
         try:
-            self.node = RaftNode(self.settings, self.databases, join=join)
+            if follow := self.follows:
+                self.node = ReplicaNode(self.settings, self.databases, follow=follow, url=self.url)
+            else:
+                self.node = RaftNode(self.settings, self.databases, join=join)
             await self.node.start()
             self.has_started = True
             await self.node.run(on_ready=lambda: setattr(self, "is_announced", True))

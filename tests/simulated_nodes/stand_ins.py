@@ -25,12 +25,16 @@ from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
 from raftdjango.node import group, process, startup
 from raftdjango.node.healing import marks, standby
+from raftdjango.node.replica import group as replica_group
+from raftdjango.node.replica import process as replica_process
+from raftdjango.node.replica import uplink
 from raftdjango.node.snapshots import receive
 from raftdjango.node.transport import copy_client, inquiries, transport
 from tests import waiting
 from tests.simulated_nodes import clockwork
 from tests.simulated_nodes.clockwork import PROCESS, the_loop
 from tests.simulated_nodes.network import BlockingCalls, SimulatedLink, why_not_at
+from tests.simulated_nodes.streams import open_stream
 from tests.simulated_nodes.worker_socket import SimulatedStream, SimulatedWorkerSocket
 
 EPOCH_S = 1_700_000_000.0
@@ -171,6 +175,9 @@ def installed(rng: random.Random):
     put(group, "WorkerSocket", SimulatedWorkerSocket)
     put(standby, "WorkerSocket", SimulatedWorkerSocket)
     put(process, "HttpServer", lambda node: NoHttpServer())
+    put(replica_group, "WorkerSocket", SimulatedWorkerSocket)
+    put(replica_process, "HttpServer", lambda node: NoHttpServer())
+    put(uplink, "open_stream", open_stream)
     put(client_socket, "Stream", SimulatedStream)
     put(transport, "PeerLink", SimulatedLink)
     put(receive, "PostClient", BlockingCalls)

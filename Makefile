@@ -2,12 +2,17 @@
 PYTHON ?= python3
 VENV ?= .venv
 SEEDS ?= 10000
-WORKERS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
+SEED ?= 1
 PY := $(VENV)/bin/python
 DEV := $(VENV)/.dev
 LOWEST := .venv-lowest
 # PORT counts on the command line only, since many environments have one that means something else.
 PORT_OPTION = $(if $(filter command,$(origin PORT)),--base-port $(PORT))
+
+# The tests start hundreds of interpreters, and each would compile all sources anew.
+unexport PYTHONDONTWRITEBYTECODE
+# Each environment imports only a small part of what it installs.
+export PIP_COMPILE = 0
 
 # The named targets are commands, even where a folder has the same name.
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
@@ -40,11 +45,15 @@ demo-clean: ## Stop the demo and delete its data
 	@test ! -e .demo || ! test -x $(PY) || $(PY) manage.py demo --stop
 	rm -rf .demo
 
-test: $(DEV) ## Run all suites: units, simulations, real clusters, browser, other projects' tests
-	$(PY) -m tests.everything $(ARGS)
-test-fast: $(DEV) ## Run the tests that need no real cluster, browser or other project
-	$(PY) -m pytest -n $(WORKERS) -m 'not cluster and not browser' $(ARGS)
-test-slow: $(DEV) ## Run the tests that take minutes each, which `make test` leaves out
+test: $(DEV) ## Run what needs only Python: lint, types, units, simulations, Django's suite (SEED=1)
+	$(PY) -m tests.everything basic --seed $(SEED)
+test-all: $(DEV) ## Also run what needs services, a browser, other projects and other versions
+	$(PY) -m tests.everything basic further --seed $(SEED)
+test-rest: $(DEV) ## Run only what test-all adds to test
+	$(PY) -m tests.everything further --seed $(SEED)
+test-fast: $(DEV) ## Run only the tests in one process
+	$(PY) -m pytest -n auto -m 'not (cluster or needs or slow)' $(ARGS)
+test-slow: $(DEV) ## Run the tests that take minutes each, which test-all leaves out
 	$(PY) -m pytest -m slow $(ARGS)
 test-lowest: $(LOWEST)/.lowest ## Run Celery's tests and a short suite with the lowest allowed versions
 	$(LOWEST)/bin/python -m pytest -n 3 --dist loadfile --durations=5 -m 'not slow' \

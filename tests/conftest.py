@@ -15,8 +15,13 @@ from typing import Any
 import hypothesis
 import pytest
 
+from tests.needs import find
+
 hypothesis.settings.register_profile(
-    "raftdjango", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "raftdjango",
+    deadline=None,
+    derandomize=False,  # The run's seed decides, also in CI.
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("raftdjango")
 
@@ -34,15 +39,22 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for marker in item.iter_markers("needs"):
+        for program in marker.args:
+            find(program)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    if SKIP_NOTHING and report.skipped and not hasattr(report, "wasxfail"):
+    if SKIP_NOTHING and report.skipped:
         reason: Any = report.longrepr
         report.outcome = "failed"
-        report.longrepr = f"skipped, which continuous integration does not allow: {reason}"
+        report.longrepr = f"skipped, which this run does not allow: {reason}"
     if report.failed:
         folders = {getattr(each, "folder", None) for each in getattr(item, "funcargs", {}).values()}
         for log in sorted(

@@ -1,11 +1,7 @@
-"""Run all test suites, and keep the processors busy meanwhile: this is `make test`.
-
-Tests of real clusters spend much of their time waiting for timers, but they become flaky if too
-many of them run at once. So stages whose outcome does not depend on time run beside them at low
-priority, and use the processor time that would be idle.
+"""Run the stages of `make test`, or those that `make test-all` adds, two at a time.
 
 Each stage writes to a file in `artifacts/logs`, which is printed when the stage ends. All stages
-run even if one fails, and any failure fails the run.
+run even if one fails. A failure or a skipped test fails the run.
 """
 
 # ruff: noqa: T201
@@ -19,178 +15,49 @@ import re
 import shlex
 import sys
 import time
-from dataclasses import dataclass
+from collections.abc import Iterator
 from pathlib import Path
-from textwrap import shorten
+
+from tests import needs, stages
 
 ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "artifacts/logs"
-PROCESSORS = os.cpu_count() or 1
-UNTIMED_FOLDERS = [
-    "tests/applier",
-    "tests/core",
-    "tests/entries",
-    "tests/fuzz",
-    "tests/linearizability",
-    "tests/mutants",
-    "tests/scenarios",
-    "tests/sim",
-    "tests/simulated_nodes",
-    "tests/snapshot_stream",
-    "tests/sql",
-    "tests/storage",
-]
-"""The tests in these folders only compute, so they pass however slowly they run."""
-TIMED_FILES = {
-    "tests/applier/test_environment_faults.py",
-    "tests/applier/test_restoring.py",
-    "tests/applier/test_staging.py",
-    "tests/core/test_guide.py",
-    "tests/core/test_purity.py",
-}
-"""The exceptions in these folders, which have threads or processes."""
-WAITING_FOLDERS = ["tests/api", "tests/node", "tests/ops"]
-"""These tests run nodes in their own process, and wait for timers more than they compute."""
-NEWER_VENV = ".venv-newer"
-
-Lane = dict[str, str]
-"""The names and commands of stages that run one after the other."""
-
-
-@dataclass
-class Plan:
-    """The stages of a run. `Run.run()` says which lanes run at the same time."""
-
-    preparation: Lane
-    untimed: Lane
-    """Stages that run at low priority beside all others."""
-    clusters: Lane
-    sites: Lane
-    live_suites: Lane
-    timed: Lane
-    """Stages that keep all processors busy by themselves, and whose tests have real timers."""
-    waiting: Lane
-    """Stages that run beside `timed`, so that their waits leave no processor idle."""
-
-
-def plan(*, check: bool, newer: str | None) -> Plan:
-    """Return the stages; `newer` is the path of a second Python to test with the newest Django."""
-    python = f"{shlex.quote(sys.executable)} -m"
-    # CI shuffles the tests alike in each run, as Hypothesis draws the same examples there.
-    pytest = "pytest --durations=15" + (" --randomly-seed=1" if os.environ.get("CI") else "")
-    files = [path for folder in UNTIMED_FOLDERS for path in (ROOT / folder).rglob("test_*.py")]
-    untimed = sorted({str(path.relative_to(ROOT)) for path in files} - TIMED_FILES)
-    others = " ".join(f"--ignore={file}" for file in untimed)
-    not_waiting = " ".join(f"--ignore={folder}" for folder in WAITING_FOLDERS)
-    in_process = f"{pytest} -m 'not cluster and not browser'"
-    busy = f"{in_process} -n {PROCESSORS + 1}"
-    unverified = "backends basic bulk_create get_or_create transactions update"
-    last = {
-        "django-timed": f"{python} tests.django_suite timed",
-        "django-unverified": f"{python} tests.django_suite --unverified {unverified}",
-    }
-    stages = Plan(
-        preparation={
-            "downloads": f"{python} tests.downloads",
-            "lowest-venv": f"make .venv-lowest/.lowest PYTHON={shlex.quote(sys.executable)}",
-        },
-        untimed={
-            **({"check": "make check"} if check else {}),
-            "pytest-untimed": f"{python} {pytest} -n {PROCESSORS} {' '.join(untimed)}",
-            "django-untimed": f"{python} tests.django_suite untimed",
-        },
-        clusters={
-            "pytest-clusters": f"{python} {pytest} -n 3 --dist loadfile {others} "
-            "-m '(cluster or browser) and not slow'",
-        },
-        sites={
-            "sites": f"{python} tests.sites brief",
-            "two-hours": f"{python} tests.tasks.two_hours --minutes 25 --between-s 4",
-            "lowest-versions": "make test-lowest",
-        },
-        live_suites={
-            "django-live": f"{python} tests.django_suite --live brief",
-            "third-party": f"{python} tests.third_party brief",
-        },
-        timed={"pytest-timed": f"{python} {busy} {others} {not_waiting}"},
-        waiting={"pytest-waiting": f"{python} {in_process} -n 2 {' '.join(WAITING_FOLDERS)}"},
-    )
-    if newer:
-        # These stages repeat the tests that depend on the versions of Django and SQLite.
-        python = f"{NEWER_VENV}/bin/python -m"
-        labels = "backends bulk_create delete schema update"
-        folders = "tests/backend tests/demo tests/manual tests/operator tests/sql"
-        stages.preparation |= {
-            "newer-venv": f"make {NEWER_VENV}/.dev VENV={NEWER_VENV} PYTHON={shlex.quote(newer)}",
-            # django-celery-beat does not allow the newest Django yet.
-            "newer-django-install": f"{python} pip install --quiet --upgrade --no-deps django",
-            "newer-downloads": f"{python} tests.downloads django",
-            # Otherwise each of pytest's workers would compile the same tests at the same time.
-            "newer-collection": f"{python} pytest --collect-only -qq {folders}",
-        }
-        stages.untimed["newer-django-untimed"] = f"{python} tests.django_suite {labels}"
-        stages.live_suites |= {
-            "newer-django-live": f"{python} tests.django_suite --live brief",
-            "newer-third-party": f"{python} tests.third_party brief django-simple-history",
-            "newer-pytest-clusters": f"{python} pytest tests/cluster/test_everyday.py",
-        }
-        stages.timed["newer-pytest-timed"] = f"{python} {busy} {folders}"
-        last["newer-django-timed"] = f"{python} tests.django_suite get_or_create transactions"
-    # Django's tests of expiry have the tightest timers, so they come when the other lanes are done.
-    stages.timed |= last
-    return stages
+LANES_AT_ONCE = 2
+"""Real clusters often wait for a timer. A second stage uses the processors meanwhile."""
 
 
 class Run:
-    """One run of a plan, which prints each stage's output and collects the results."""
+    """One run, which prints each stage's output and collects the results."""
 
     def __init__(self) -> None:
         self.summary: list[str] = []
         self.failed: list[str] = []
         self._began = time.monotonic()
 
-    async def run(self, stages: Plan) -> None:
-        preparation = asyncio.create_task(self._lane(stages.preparation, niceness=10))
+    async def run(self, lanes: list[stages.Lane], environment: dict[str, str]) -> None:
+        async def work(waiting: Iterator[stages.Lane]) -> None:
+            for lane in waiting:
+                for name, command in lane.items():
+                    await self._stage(name, command, environment)
 
-        async def background() -> None:
-            await preparation
-            await self._lane(stages.untimed, niceness=10)
-
-        async def foreground() -> None:
-            # The stages that leave most time idle come first, while the background has work.
-            await self._lane(stages.clusters)
-            await preparation
-            await asyncio.gather(self._lane(stages.sites), self._lane(stages.live_suites))
-            await asyncio.gather(self._lane(stages.timed), self._lane(stages.waiting))
-
-        await asyncio.gather(background(), foreground())
+        waiting = iter(lanes)
+        await asyncio.gather(*(work(waiting) for _ in range(LANES_AT_ONCE)))
 
     def seconds(self) -> int:
         """Return the seconds since the run began."""
         return round(time.monotonic() - self._began)
 
-    async def _lane(self, lane: Lane, niceness: int = 0) -> None:
-        for name, command in lane.items():
-            began, idle_before, log = self.seconds(), _idle_seconds(), LOGS / f"{name}.log"
-            print(f"== {name} begins at {began} s", flush=True)
-            code = await _execute(["nice", "-n", str(niceness), *shlex.split(command)], log)
-            verdict = f"FAILED with exit code {code}" if code else "passed"
-            seconds = self.seconds() - began
-            print(f"\n== {name} {verdict} after {seconds} s\n$ {shorten(command, 300)}")
-            print(log.read_text(errors="replace"), flush=True)
-            priority = "low" if niceness else ""
-            idle = round(_idle_seconds() - idle_before)
-            self.summary.append(f"{name:24}{began:>8}{seconds:>9}{idle:>6}  {priority:10}{verdict}")
-            if code:
-                self.failed.append(name)
-
-
-def _idle_seconds() -> float:
-    """Return the average time that a processor has been idle since boot, or 0 if unknown."""
-    try:
-        return float(Path("/proc/uptime").read_text().split()[1]) / PROCESSORS
-    except OSError:
-        return 0.0
+    async def _stage(self, name: str, command: str, environment: dict[str, str]) -> None:
+        began, log = self.seconds(), LOGS / f"{name}.log"
+        print(f"== {name} begins at {began} s", flush=True)
+        code = await _execute(shlex.split(command), log, environment)
+        verdict = f"FAILED with exit code {code}" if code else "passed"
+        seconds = self.seconds() - began
+        print(f"\n== {name} {verdict} after {seconds} s\n$ {command}")
+        print(log.read_text(errors="replace"), flush=True)
+        self.summary.append(f"{name:24}{began:>8}{seconds:>9}  {verdict}")
+        if code:
+            self.failed.append(name)
 
 
 def _reasons(log: Path) -> list[str]:
@@ -200,10 +67,11 @@ def _reasons(log: Path) -> list[str]:
     return [line[:200] for line in errors[:20] or lines[-10:]]
 
 
-async def _execute(command: list[str], log: Path) -> int:
+async def _execute(command: list[str], log: Path, environment: dict[str, str]) -> int:
     with log.open("wb") as output:
+        streams = {"stdin": asyncio.subprocess.DEVNULL, "stdout": output, "stderr": output}
         process = await asyncio.create_subprocess_exec(
-            *command, cwd=ROOT, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output
+            *command, cwd=ROOT, env=os.environ | environment, **streams
         )
     try:
         return await process.wait()
@@ -214,16 +82,28 @@ async def _execute(command: list[str], log: Path) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.everything", description=__doc__)
-    parser.add_argument("--check", action="store_true", help="also run `make check`")
-    parser.add_argument("--newer", metavar="PYTHON", help="also test the newest Django on it")
+    parser.add_argument("parts", nargs="+", choices=["basic", "further"])
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=1,
+        help="decides the tests' order, Hypothesis' examples and the simulated elections",
+    )
     options = parser.parse_args()
+    if "further" in options.parts and (advice := needs.all_advice()):
+        print("This machine lacks what `make test-all` needs. Run:\n", *advice, sep="\n    ")
+        return 2
     LOGS.mkdir(parents=True, exist_ok=True)
-    print(f"The stages write to {LOGS}.")
+    print(f"The seed is {options.seed}. The stages write to {LOGS}.")
     run = Run()
-    asyncio.run(run.run(plan(check=options.check, newer=options.newer)))
+    environment = {"RAFTDJANGO_SKIP_NOTHING": "1", "RAFTDJANGO_SEED": str(options.seed)}
+    if "basic" in options.parts:
+        asyncio.run(run.run(stages.basic(options.seed), environment | {needs.ONLY_PYTHON: "1"}))
+    if "further" in options.parts:
+        asyncio.run(run.run(stages.further(options.seed), environment))
     for name in run.failed:
         print(f"\n== Why {name} failed", *_reasons(LOGS / f"{name}.log"), sep="\n")
-    print(f"{'stage':24}{'began':>8}{'seconds':>9}{'idle':>6}  priority", *run.summary, sep="\n")
+    print(f"{'stage':24}{'began':>8}{'seconds':>9}", *run.summary, sep="\n")
     verdict = f"Failed: {', '.join(run.failed)}" if run.failed else "All stages passed"
     print(f"{verdict}. The run took {run.seconds()} s.")
     return 1 if run.failed else 0

@@ -6,6 +6,7 @@ pip fetches them into a cache outside the repository when they are missing.
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -37,7 +38,11 @@ def installed(folder: Path, needs: Sequence[str] = ()) -> Path:
     """
     target = CACHE / "installed" / folder.name
     if not target.exists():
-        _pip("install", "--no-deps", "--target", str(target), str(folder), *needs)
+        with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
+            # pip builds in the sources, which another process may be installing too.
+            copy, made = shutil.copytree(folder, f"{temporary}/sources"), Path(temporary, "made")
+            _pip("install", "--no-deps", "--target", str(made), copy, *needs)
+            _publish(made, target)
     return target
 
 
@@ -52,8 +57,6 @@ def _folders(prefix: str) -> list[Path]:
 
 def _fetch(name: str, versions: str) -> Path:
     CACHE.mkdir(parents=True, exist_ok=True)
-    # The folder is moved when it is complete, since other processes may look for it or fetch it
-    # too.
     with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
         only_sources = ["--no-deps", "--no-binary", ":all:"]
         _pip("download", *only_sources, "--dest", temporary, f"{name}{versions}")
@@ -61,9 +64,18 @@ def _fetch(name: str, versions: str) -> Path:
         extract(archive, Path(temporary))
         extracted = Path(temporary) / archive.name.removesuffix(".tar.gz")
         folder = CACHE / f"{name.lower()}-{extracted.name.rpartition('-')[2]}"
-        if not folder.exists():
-            extracted.rename(folder)
+        _publish(extracted, folder)
     return folder
+
+
+def _publish(complete: Path, target: Path) -> None:
+    """Move a folder into the cache, unless another process has been quicker."""
+    target.parent.mkdir(exist_ok=True)
+    try:
+        complete.rename(target)
+    except OSError:
+        if not target.exists():
+            raise
 
 
 def _pip(command: str, *arguments: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +15,6 @@ KEY, SECRET = "tests", "what the tests sign with"
 ENVIRONMENT = {"AWS_EC2_METADATA_DISABLED": "true", "NO_PROXY": "127.0.0.1"}
 """This keeps boto from asking any other host."""
 PORTS = ("master", "volume", "filer", "s3")
-
-
-def is_installed() -> bool:
-    return shutil.which("weed") is not None
 
 
 class S3Server(Server):

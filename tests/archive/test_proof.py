@@ -6,13 +6,9 @@ import random
 
 import pytest
 
-from tests.archive import s3
 from tests.archive.proof import prove
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(not s3.is_installed(), reason="SeaweedFS' weed is not installed"),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("weed")]
 
 
 def test_files_from_the_archive_equal_the_database_as_it_was(tmp_path):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -17,6 +16,7 @@ import pytest
 from demo_site.layout import Layout
 from tests.demo.ports import free_layout
 from tests.harness import ROOT
+from tests.needs import find
 
 ARTIFACTS = ROOT / "artifacts"
 START_TIMEOUT_S = 400
@@ -73,11 +73,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Any]:
-    program = (
-        os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
-    )
-    if not program:
-        pytest.skip("no Chromium: install it, or name one in the environment variable CHROMIUM")
+    program = find("chromium")
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as playwright:

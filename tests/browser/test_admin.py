@@ -18,7 +18,7 @@ from tests.browser.site.full_disk import MARKER
 from tests.harness import free_ports
 from tests.waiting import TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("chromium")]
 
 HEALTHY = "Healthy: survives the loss of 1 more machine."
 PHONE, DESK = {"width": 390, "height": 844}, {"width": 1280, "height": 1000}

@@ -11,7 +11,7 @@ import pytest
 
 from tests.browser.conftest import Demo
 
-pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("chromium")]
 
 NODES = ("n1", "n2", "n3")
 NewPage = Callable[..., Any]

@@ -26,8 +26,6 @@ def without_upgrade(block: str) -> str:
 def test_writes_backup_restore_and_copy(
     bare_cluster: Cluster, proxy: str, edit: Callable[[str], str]
 ) -> None:
-    if proxy and not encryption.find_program(proxy):
-        pytest.skip(f"needs {proxy}")
     cluster = bare_cluster
     with encryption.encrypted(cluster, proxy, edit):
         cluster.start()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import socket
 import subprocess
 import threading
@@ -44,9 +43,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site.kill(*NODES)
 
 
+@pytest.mark.needs("dig", "curl")
 def test_the_commands_of_the_manual_print_what_it_shows(site: Site, tmp_path: Path) -> None:
-    if not (shutil.which("dig") and shutil.which("curl")):
-        pytest.skip("needs dig and curl")
     page = (ROOT / "docs/examples.md").read_text()
     blocks = re.findall(r"^```sh\n(.*?)^```\n\n```text\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert len(blocks) == page.count("```sh") > 0

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -20,6 +19,7 @@ from urllib.parse import urlsplit
 from tests.harness.cluster import Cluster
 from tests.harness.forked import ROOT
 from tests.harness.servers import Server
+from tests.needs import find
 
 PROXIES = ("nginx", "haproxy", "caddy")
 
@@ -71,11 +71,6 @@ def blocks() -> list[str]:
     return [textwrap.dedent(block) for block in found]
 
 
-def find_program(name: str) -> str | None:
-    """Return the path of a proxy's program, or None if it is not installed."""
-    return shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
-
-
 def tls_settings(cluster: Cluster, name: str, *, proxied: bool = False) -> dict[str, Any]:
     """Return what the manual adds to a node's `RAFTDJANGO`."""
     own, behind_proxy = blocks()[:2]
@@ -117,7 +112,7 @@ def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) 
     (block,) = [each for each in blocks() if each.startswith(f"# /etc/{proxy}/")]
     block = _localized(edit(block).replace("n1", name), cluster, name, as_n1=True)
     (folder / "config").write_text(FRAMES[proxy] % block)
-    program, port = find_program(proxy), urlsplit(cluster.urls[name]).port
+    program, port = find(proxy), urlsplit(cluster.urls[name]).port
     assert program, f"there is no {proxy} here"
     assert port
     return Server(

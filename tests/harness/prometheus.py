@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from typing import Any
 
-import pytest
 import yaml
 
 from tests.harness.forked import ROOT
+from tests.needs import find
 
 FOLDER = ROOT / "raftdjango/monitoring"
 
 
 def promtool(*arguments: object, stdin: str = "") -> str:
     """Return what promtool objects to, or "". Skip the test if the program is not installed."""
-    program = shutil.which("promtool") or pytest.skip("needs promtool")
+    program = find("promtool")
     done = subprocess.run(
         [program, *map(str, arguments)], input=stdin, capture_output=True, text=True, check=False
     )

@@ -6,6 +6,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 from raftdjango.api.metrics import CERTIFICATE, DEPRECATED, METRICS
 from raftdjango.node.activity.meter import EVENTS
 from tests.harness import ROOT
@@ -15,6 +17,7 @@ CASES = Path(__file__).with_name("alert_cases.yml")
 MANUAL = ROOT / "docs/monitoring.md"
 
 
+@pytest.mark.needs("promtool")
 def test_the_rules_fire_when_they_should() -> None:
     assert promtool("test", "rules", CASES) == ""
 
@@ -25,6 +28,7 @@ def test_every_alert_has_a_case_and_a_line_in_the_manual() -> None:
     assert sorted(re.findall(r"^\| `(Raftdjango\w+)`", MANUAL.read_text(), re.MULTILINE)) == names
 
 
+@pytest.mark.needs("promtool")
 def test_the_dashboards_queries_are_valid(tmp_path: Path) -> None:
     rules = [{"record": f"q{n}", "expr": query} for n, query in enumerate(dashboard_queries())]
     file = tmp_path / "rules.yml"

@@ -17,7 +17,7 @@ from tests.node.nodes import NODE_TIMEOUT_S, Cluster, command, insert, make_tabl
 ROOT = Path(__file__).resolve().parents[2]
 SQLITE3 = shutil.which("sqlite3")
 
-needs_program = pytest.mark.skipif(not SQLITE3, reason="no sqlite3 program")
+needs_program = pytest.mark.needs("sqlite3")
 
 
 class OneNode(Cluster):

@@ -86,9 +86,8 @@ def await_raftnodes(network: Network, raftnodes: list[Service], scheme: str = "h
         raftnode.wait_for(lambda url=url: network.request(url)[0] == 200, "a ready raftnode")
 
 
+@pytest.mark.needs("haproxy")
 def test_every_block_of_the_page(network: Network) -> None:
-    if not shutil.which("haproxy", path=PATH):
-        pytest.skip("needs haproxy")
     page, (first, second, _) = Page("deployment.md"), network.machines
     write_project(network.project, page.take("DATABASES = {"))
     balancer, backup_database = page.take("frontend mysite"), page.take('DATABASES["backup"]')
@@ -136,10 +135,8 @@ def test_every_block_of_the_page(network: Network) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.needs("haproxy", "redis-server")
 def test_with_tls_and_celery(network: Network) -> None:
-    for program in ("haproxy", "redis-server"):
-        if not shutil.which(program, path=PATH):
-            pytest.skip(f"needs {program}")
     page, first = Page("deployment.md"), network.machines[0]
     write_project(network.project, page.take("DATABASES = {") + page.take("CA_FILE"), celery=True)
     install_units(page, network)

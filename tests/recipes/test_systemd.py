@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -56,8 +55,6 @@ def celery_app(folder: Path, name: str, scheduler: str, monkeypatch: pytest.Monk
 
 def as_systemd_reads(folder: Path) -> str:
     """Return systemd's account of the units in a folder, about which it must have no complaint."""
-    if not shutil.which("systemd-analyze"):
-        pytest.skip("needs systemd-analyze")
     command = ["systemd-analyze", "verify", *map(str, folder.glob("*.service"))]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -101,6 +98,7 @@ def test_a_node_id_in_the_settings_is_pointed_out(write: Write, settings: Any) -
     assert "overrides RAFTDJANGO_NODE_ID" in write()
 
 
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_accepts_all_units(
     write: Write, out: Path, tmp_path: Path, monkeypatch: Any
 ) -> None:
@@ -115,6 +113,7 @@ def test_systemd_accepts_all_units(
     ]
 
 
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_reads_odd_paths_and_arguments_as_they_are(
     write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
 ) -> None:

@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import subprocess
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.harness import Server, free_ports
-
-
-def find(program: str, path: str | None = None) -> str:
-    """Return the path of a program, or skip the test if it is not installed."""
-    return shutil.which(program, path=path) or pytest.skip(f"there is no {program} here")
+from tests.needs import find
 
 
 class Broker(Server):
@@ -58,8 +51,7 @@ class RabbitMQ(Broker):
     """A RabbitMQ with its own Erlang name server; one that it started itself would outlive it."""
 
     def __init__(self, folder: Path) -> None:
-        # Debian's wrapper in /usr/sbin would change the user and forget the environment.
-        program = find("rabbitmq-server", "/usr/lib/rabbitmq/bin")
+        program = find("rabbitmq-server")
         folder.mkdir()
         (folder / "plugins").write_text("[].")
         port, names_port, peer_port, control_port = free_ports(4)
@@ -93,7 +85,7 @@ class RabbitMQ(Broker):
 
     def control(self, *arguments: str) -> str:
         """Run `rabbitmqctl`, and return what it prints."""
-        command = [find("rabbitmqctl", "/usr/lib/rabbitmq/bin"), "--silent", *arguments]
+        command = [find("rabbitmqctl"), "--silent", *arguments]
         return subprocess.check_output(command, env=self._environment, text=True)
 
     def close(self) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -21,7 +20,7 @@ def main() -> None:
         if sites.leader() != "n1":
             sites.raftctl("n1", "transfer", "n1")
         sites.raftctl("n1", "verify")
-        program = os.environ.get("CHROMIUM") or shutil.which("chromium")
+        program = shutil.which("chromium")
         browser = driver.chromium.launch(executable_path=program, args=["--no-sandbox"])
         page = browser.new_page(viewport={"width": 1040, "height": 900}, device_scale_factor=1.5)
         page.add_init_script("localStorage['django.admin.navSidebarIsOpen'] = 'false'")

@@ -1,0 +1,65 @@
+"""What `make test` and `make test-all` run. `everything.py` runs it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+
+PROCESSORS = os.cpu_count() or 1
+PYTHON = shlex.quote(sys.executable)
+NEWER_VENV = ".venv-newer"
+
+Lane = dict[str, str]
+"""The names and commands of stages that run one after the other."""
+
+
+def _pytest(seed: int, python: str = PYTHON) -> str:
+    return f"{python} -m pytest --durations=15 --randomly-seed={seed} --hypothesis-seed={seed}"
+
+
+def basic(seed: int) -> list[Lane]:
+    """Return the stages that need only Python and make. Long lanes come first."""
+    pytest = _pytest(seed)
+    return [
+        {"in-process": f"{pytest} -n {PROCESSORS} -m 'not (cluster or needs or slow)'"},
+        {"check": "make check"},
+        {"django": f"{PYTHON} -m tests.django_suite"},
+        {"clusters-smoke": f"{pytest} -n 2 --dist loadfile -m 'smoke and not (needs or slow)'"},
+    ]
+
+
+def further(seed: int) -> list[Lane]:
+    """Return the stages that need services, a browser, other projects or other versions."""
+    chosen = "(needs or (cluster and not smoke)) and not slow"
+    unverified = "backends basic bulk_create get_or_create transactions update"
+    return [
+        {"clusters": f"{_pytest(seed)} -n 3 --dist loadfile -m '{chosen}'"},
+        _newest_django(seed),
+        {
+            "sites": f"{PYTHON} -m tests.sites brief",
+            "django-live": f"{PYTHON} -m tests.django_suite --live brief",
+            "third-party": f"{PYTHON} -m tests.third_party brief",
+        },
+        {"lowest-versions": f"make test-lowest PYTHON={PYTHON}"},
+        {"two-hours": f"{PYTHON} -m tests.tasks.two_hours --minutes 25 --between-s 4"},
+        {"django-unverified": f"{PYTHON} -m tests.django_suite --unverified {unverified}"},
+    ]
+
+
+def _newest_django(seed: int) -> Lane:
+    """Repeat on a newer Python the tests that depend on the versions of Django and SQLite."""
+    python = f"{NEWER_VENV}/bin/python"
+    pytest = _pytest(seed, python)
+    labels = "backends bulk_create delete get_or_create schema transactions update"
+    folders = "tests/backend tests/demo tests/manual tests/operator tests/sql"
+    return {
+        "newer-venv": f"make {NEWER_VENV}/.dev VENV={NEWER_VENV} PYTHON=python3.14",
+        # django-celery-beat does not allow the newest Django yet.
+        "newer-install": f"{python} -m pip install --quiet --upgrade --no-deps django",
+        "newer-in-process": f"{pytest} -n {PROCESSORS} -m 'not (cluster or slow)' {folders}",
+        "newer-django": f"{python} -m tests.django_suite {labels}",
+        "newer-django-live": f"{python} -m tests.django_suite --live brief",
+        "newer-third-party": f"{python} -m tests.third_party brief django-simple-history",
+        "newer-clusters": f"{pytest} tests/cluster/test_everyday.py",
+    }

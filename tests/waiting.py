@@ -86,6 +86,8 @@ def _why_unreported(statuses: dict[str, dict]) -> str:
             if other not in shown:
                 return f"{name} does not list {other} among the members"
             row, own = shown[other], rows[other].get(other, {})
+            if row["wanted"] == "voter" and not row["voter"]:
+                return f"{name} shows {other} without the vote that it is to get"
             due = {"match_index": statuses[other]["applied_index"], "lag": 0, "state": "up"}
             for key, value in due.items():
                 if row[key] != value:

@@ -15,7 +15,7 @@
 * `forked.py` and `preloaded.py` make Python processes start quickly.
 """
 
-from tests.harness.cluster import Cluster
+from tests.harness.cluster import STEADY, Cluster
 from tests.harness.databases import NotEqual, Replicas, applied_index, dump
 from tests.harness.forked import ROOT, Process
 from tests.harness.ports import free_ports
@@ -24,6 +24,7 @@ from tests.harness.worker import Worker, WorkerError
 
 __all__ = [
     "ROOT",
+    "STEADY",
     "Cluster",
     "NotEqual",
     "Process",

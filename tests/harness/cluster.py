@@ -29,13 +29,18 @@ from django.db import OperationalError
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
 from raftdjango.entries import LEVEL
-from tests.harness.databases import Replicas
+from tests.harness.databases import Replicas, dump
 from tests.harness.forked import ROOT, Process, run_module
 from tests.harness.ports import free_ports
 from tests.harness.worker import Worker
 from tests.waiting import TIMEOUT_S, wait_until, wait_while, why_unsettled
 
 STATUS_TIMEOUT_S = 2.0
+STEADY = {"ELECTION_TIMEOUT_MS": 5000}
+"""With these settings a busy machine causes no election, and costs no transaction its lock.
+
+The first election takes five seconds longer. A leader that is killed is replaced as soon as ever.
+"""
 
 _naming_group = threading.Lock()
 
@@ -199,7 +204,8 @@ class Cluster:
     def start_and_migrate(self) -> None:
         """Start all nodes, wait for a leader, and make the project's tables on all nodes.
 
-        Unless a node runs an earlier release, also wait until the cluster has the newest level.
+        Unless a node runs an earlier release, also wait for the entries that a new cluster appends
+        by itself: the newest level, and each member's data directory. The nodes are settled then.
         """
         self.start()
         self.leader()
@@ -207,7 +213,12 @@ class Cluster:
         assert migrated.returncode == 0, migrated.stdout + migrated.stderr
         if set(self.roots.values()) == {ROOT}:
             self.await_level(self.names[0])
+            wait_until(self._has_all_directories, "the members' data directories in the log")
+        self.settle(*self.names)
         self.assert_equal()
+
+    def _has_all_directories(self) -> bool:
+        return all(row[-1] for row in dump(self.database(self.names[0]))["raftdjango_member"])
 
     def signal(self, number: int, *names: str) -> None:
         """Send a signal to raftnodes, to all of them at the same moment."""
@@ -277,6 +288,8 @@ class Cluster:
 
     def raftctl(self, name: str, *arguments: str, timeout_s: float = TIMEOUT_S) -> str:
         """Run `raftctl` on a node, assert that it succeeds, and return what it printed."""
+        if name in self.running and "--timeout" not in " ".join(arguments):
+            arguments += ("--timeout=60",)  # By default a busy raftnode gets only three seconds.
         done = self.manage(name, "raftctl", *arguments, timeout_s=timeout_s)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
@@ -321,9 +334,9 @@ class Cluster:
         except OperationalError:
             return {}
 
-    def await_status(self, name: str) -> dict[str, Any]:
+    def await_status(self, name: str, alias: str = "default") -> dict[str, Any]:
         """Wait until a node answers, and return its status."""
-        return wait_until(lambda: self.status(name), f"{name} to answer")
+        return wait_until(lambda: self.status(name, alias), f"{name} to answer")
 
     def await_ready(self, name: str, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         """Wait until a node reports that it is ready, and return that status."""
@@ -371,7 +384,11 @@ class Cluster:
         return seen[among[0]]["leader"]
 
     def assert_equal(self, *names: str) -> None:
-        """Wait until these nodes have applied the same entries, and compare their databases."""
+        """Wait until these nodes have applied the same entries, and compare their databases.
+
+        This reads only the files, so unlike `settle` it is quick, and it works while workers write
+        and while nodes are down or have no leader.
+        """
         for file in self.files:
             paths = [self.folder / name / file for name in names or self.names]
             with closing(Replicas(paths)) as replicas:

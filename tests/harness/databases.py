@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
-from tests.waiting import TIMEOUT_S, wait_until
+from tests.waiting import TIMEOUT_S, wait_while
 
 SCHEMA = "SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY type, name"
 
@@ -36,22 +36,26 @@ class Replicas:
 
         Return the number of rows in one copy.
         """
-        connections = self._connect()
-        indexes: list[int] = []
         with ExitStack() as stack:
 
-            def take_snapshots_at_one_index() -> bool:
-                indexes[:] = [
-                    _applied_index(stack.enter_context(_snapshot(c))) for c in connections
-                ]
-                if len(set(indexes)) > 1:
-                    stack.close()  # An open snapshot would hold up the node's checkpoints.
-                return len(set(indexes)) == 1
+            def take_snapshots_at_one_index() -> str:
+                try:
+                    indexes = [
+                        _applied_index(stack.enter_context(_snapshot(c))) for c in self._connect()
+                    ]
+                except sqlite3.OperationalError as error:
+                    stack.close()
+                    self.close()
+                    return f"a node has yet to make one of {self._paths} ({error})"
+                if len(set(indexes)) == 1:
+                    return ""
+                stack.close()  # An open snapshot would hold up the node's checkpoints.
+                return f"{self._paths} have applied up to {indexes}"
 
             try:
-                wait_until(take_snapshots_at_one_index, "equal applied indexes", timeout_s)
+                wait_while(take_snapshots_at_one_index, "equal applied indexes", timeout_s)
             except AssertionError as timeout:
-                raise NotEqual(f"{timeout}; {self._paths} have applied up to {indexes}") from None
+                raise NotEqual(timeout) from None
             return self._compare_snapshots()
 
     def close(self) -> None:

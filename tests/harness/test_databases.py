@@ -64,3 +64,8 @@ def test_a_node_that_differs_is_noticed(paths: list[str], node: int, sql: str, n
     with pytest.raises(NotEqual, match=named):
         replicas.compare(timeout_s=0)
     replicas.close()
+
+
+def test_a_file_that_is_missing_is_waited_for(paths: list[str]) -> None:
+    with pytest.raises(NotEqual, match="yet to make"):
+        Replicas([*paths, f"{paths[0]}.missing"]).compare(timeout_s=0)

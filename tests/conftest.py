@@ -15,7 +15,10 @@ from typing import Any
 import hypothesis
 import pytest
 
+from tests.flushing import quick_flush
 from tests.needs import find
+
+__all__ = ["quick_flush"]
 
 hypothesis.settings.register_profile(
     "raftdjango",

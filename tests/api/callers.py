@@ -12,6 +12,7 @@ from raftdjango.node.transport.batches import encode_batch
 from raftdjango.node.transport.signing import PeerIdentity, Signer
 from raftdjango.node.transport.transport import messages_path
 from tests.api.nodes import GROUP, SECRET, Node, make_node
+from tests.waiting import TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,7 +41,7 @@ class Caller:
 
     def post(self, body: bytes, **headers: str) -> requests.Response:
         given = {"Content-Type": PROTOBUF, "Authorization": self.sign(body), **headers}
-        return requests.post(self.target.url + PATH, data=body, headers=given, timeout=10)
+        return requests.post(self.target.url + PATH, data=body, headers=given, timeout=TIMEOUT_S)
 
 
 def with_node(scenario: Callable[[Node, Caller], Any], **settings: Any) -> Any:

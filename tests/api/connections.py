@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.api.callers import PATH, PROTOBUF, Caller
 from tests.api.nodes import Node, make_node
+from tests.waiting import TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -57,7 +58,7 @@ def with_node(
         await node.listen()
         try:
             await node.join({"n1": "http://127.0.0.1:9", "n2": node.url})
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(TIMEOUT_S):
                 await scenario(node)
         finally:
             await node.stop()

@@ -31,6 +31,7 @@ class Group:
     arrived: list[tuple[str, PeerItem]] = field(default_factory=list)
     lost: list[tuple[str, PeerItem]] = field(default_factory=list)
     cut_off: list[str] = field(default_factory=list)
+    gone: set[str] = field(default_factory=set)
     on_arrival: Callable[[str, PeerItem], None] | None = None
     facts: dict[str, Any] = field(default_factory=dict)
 
@@ -46,7 +47,8 @@ class Group:
     def on_cut_off(self, to: str) -> None:
         self.cut_off.append(to)
 
-    def on_gone(self, peer: str) -> None: ...
+    def on_gone(self, peer: str) -> None:
+        self.gone.add(peer)
 
     def on_no_member(self, applied_index: int) -> None: ...
 

@@ -15,6 +15,7 @@ from raftdjango.node.transport.batches import encode_batch
 from raftdjango.wire.peer_pb2 import Batch, Fragment
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller, refusal, still_serves, with_node
 from tests.api.nodes import Node
+from tests.waiting import TIMEOUT_S
 
 
 class TestBadBytes:
@@ -55,7 +56,9 @@ class TestBadBytes:
             chunks = (bytes(1024 * 1024) for _ in range(6))
             headers = {"Content-Type": PROTOBUF, "Authorization": "Raft 1"}
             try:
-                response = requests.post(n2.url + PATH, data=chunks, headers=headers, timeout=10)
+                response = requests.post(
+                    n2.url + PATH, data=chunks, headers=headers, timeout=TIMEOUT_S
+                )
             except requests.ConnectionError:
                 pass  # The server may close the connection while the test is still sending.
             else:
@@ -72,8 +75,7 @@ class TestBadBytes:
                 b"\x00" * 4096,
             ]
             for bytes_sent in noise:
-                with socket.create_connection(n2.server.address, 10) as sock:
-                    sock.settimeout(10)
+                with socket.create_connection(n2.server.address, TIMEOUT_S) as sock:
                     sock.sendall(bytes_sent)
                     head, _, body = sock.makefile("rb").read().partition(b"\r\n\r\n")
                 assert head.startswith(b"HTTP/1.1 400 ")
@@ -85,8 +87,7 @@ class TestBadBytes:
     def test_content_length_that_is_none(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             for length in (b"-1", b"1e3", b"9" * 40, b"\xb2"):
-                with socket.create_connection(n2.server.address, 10) as sock:
-                    sock.settimeout(10)
+                with socket.create_connection(n2.server.address, TIMEOUT_S) as sock:
                     sock.sendall(
                         b"POST %s HTTP/1.1\r\nHost: x\r\nContent-Length: %s\r\n\r\n"
                         % (PATH.encode(), length)
@@ -98,8 +99,7 @@ class TestBadBytes:
 
     def test_what_is_announced_too_large_is_not_waited_for(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            with socket.create_connection(n2.server.address, 10) as sock:
-                sock.settimeout(10)
+            with socket.create_connection(n2.server.address, TIMEOUT_S) as sock:
                 head = f"POST {PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: {BODY_BYTES_MAX + 1}\r\n\r\n"
                 sock.sendall(head.encode())
                 assert b" 413 " in sock.makefile("rb").readline()
@@ -110,8 +110,7 @@ class TestBadBytes:
     def test_a_head_without_end(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             for line in (b"X-A: " + b"a" * 200_000, b"X-B: b\r\n" * 30_000):
-                with socket.create_connection(n2.server.address, 10) as sock:
-                    sock.settimeout(10)
+                with socket.create_connection(n2.server.address, TIMEOUT_S) as sock:
                     sock.sendall(b"GET /raft/v1/health/live HTTP/1.1\r\n")
                     with contextlib.suppress(ConnectionError):
                         sock.sendall(line)
@@ -121,13 +120,16 @@ class TestBadBytes:
         with_node(scenario)
 
     def test_a_head_that_never_comes(self, monkeypatch: Any) -> None:
-        monkeypatch.setattr("raftdjango.node.http.server.IDLE_S", 0.05)
-
         def scenario(n2: Node, n1: Caller) -> None:
-            with socket.create_connection(n2.server.address, 10) as sock:
-                sock.settimeout(10)
-                sock.sendall(b"GET /raft")
-                assert sock.recv(100) == b""
+            with monkeypatch.context() as patch:
+                patch.setattr("raftdjango.node.http.server.IDLE_S", 0.05)
+                # If the server has closed the connection before the bytes come, it resets it.
+                with (
+                    socket.create_connection(n2.server.address, TIMEOUT_S) as sock,
+                    contextlib.suppress(ConnectionResetError),
+                ):
+                    sock.sendall(b"GET /raft")
+                    assert sock.recv(100) == b""
             still_serves(n2, n1)
 
         with_node(scenario)

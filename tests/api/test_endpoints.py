@@ -23,7 +23,7 @@ from raftdjango.node.transport.transport import copy_path, messages_path
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller, refusal, still_serves, with_node
 from tests.api.nodes import GROUP, Node, make_node, running
-from tests.waiting import await_until
+from tests.waiting import TIMEOUT_S, await_until
 
 
 class TestMessages:
@@ -47,7 +47,7 @@ class TestMessages:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             headers = {"Content-Type": PROTOBUF}
-            response = requests.post(n2.url + PATH, data=body, headers=headers, timeout=10)
+            response = requests.post(n2.url + PATH, data=body, headers=headers, timeout=TIMEOUT_S)
             assert refusal(response) == (401, "unsigned")
             assert response.headers["WWW-Authenticate"] == "Raft"
             assert refusal(n1.post(body, Authorization="Basic YTpi")) == (401, "unsigned")
@@ -70,7 +70,7 @@ class TestMessages:
                 n2.url + PATH,
                 data=body,
                 headers={"Content-Type": PROTOBUF, "Authorization": n1.sign(body, boot=b"")},
-                timeout=10,
+                timeout=TIMEOUT_S,
             )
             answer = n1.signer.verify_response(
                 409,
@@ -89,7 +89,9 @@ class TestMessages:
             body, path = Batch(copy=CopyPart()).SerializeToString(), copy_path(GROUP)
             for signature, code in [("", "unsigned"), (n1.sign(body), "bad_signature")]:
                 headers = {"Content-Type": PROTOBUF, "Authorization": signature}
-                response = requests.post(n2.url + path, data=body, headers=headers, timeout=10)
+                response = requests.post(
+                    n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S
+                )
                 assert refusal(response) == (401, code)
 
         with_node(scenario)
@@ -104,7 +106,9 @@ class TestMessages:
             def exchange() -> None:
                 body = Batch(copy=CopyPart(data=bytes(size))).SerializeToString()
                 headers = {"Content-Type": PROTOBUF, "Authorization": n1.sign(body, path)}
-                response = requests.post(n2.url + path, data=body, headers=headers, timeout=10)
+                response = requests.post(
+                    n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S
+                )
                 assert response.status_code == 200
                 assert len(response.content) > size
 
@@ -135,7 +139,7 @@ class TestMessages:
             body = encode_batch([HEARTBEAT])
             path = messages_path("elsewhere")
             headers = {"Content-Type": PROTOBUF, "Authorization": n1.sign(body, path)}
-            response = requests.post(n2.url + path, data=body, headers=headers, timeout=10)
+            response = requests.post(n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S)
             assert refusal(response) == (404, "unknown_group")
             assert "groups: default" in response.json()["detail"]
 
@@ -145,9 +149,11 @@ class TestMessages:
         def scenario(n2: Node, n1: Caller) -> None:
             response = n1.post(b"{}", **{"Content-Type": "application/json"})
             assert refusal(response) == (415, "unsupported_media_type")
-            response = requests.get(n2.url + PATH, headers={"Authorization": "Raft 1"}, timeout=10)
+            response = requests.get(
+                n2.url + PATH, headers={"Authorization": "Raft 1"}, timeout=TIMEOUT_S
+            )
             assert refusal(response) == (405, "method_not_allowed")
-            response = requests.post(n2.url + "/raft/v1/health/live", timeout=10)
+            response = requests.post(n2.url + "/raft/v1/health/live", timeout=TIMEOUT_S)
             assert refusal(response) == (405, "method_not_allowed")
             assert response.headers["Allow"] == "GET, HEAD, OPTIONS"
             still_serves(n2, n1)
@@ -222,6 +228,6 @@ def test_the_endpoints_read_locally(settings: Any, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(
         StaffAuthentication, "authenticate", lambda *_: levels.append(in_force("default"))
     )
-    with_node(lambda n2, n1: requests.get(n2.url + "/raft/v1/metrics", timeout=10))
+    with_node(lambda n2, n1: requests.get(n2.url + "/raft/v1/metrics", timeout=TIMEOUT_S))
     assert in_force("default")
     assert levels == [None]

@@ -18,7 +18,7 @@ from raftdjango.node.transport.batches import encode_batch
 from tests.api.callers import HEARTBEAT
 from tests.api.connections import GONE, LIVE, READY, Client, signed, with_node
 from tests.api.nodes import Node
-from tests.waiting import await_until
+from tests.waiting import TIMEOUT_S, await_until
 
 
 class TestRequests:
@@ -133,11 +133,15 @@ class TestBounds:
 class TestPatience:
     @pytest.mark.parametrize("begun", [b"", b"GET /"])
     def test_with_a_request(self, begun: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(http_server, "IDLE_S", 0.5)
+        def status() -> dict[str, bool]:
+            # The first request is here by now, so only the wait for the second one is short.
+            monkeypatch.setattr(http_server, "IDLE_S", 0.05)
+            return {"ready": True}
 
         async def scenario(node: Node) -> None:
+            node.group.status = status
             client = await Client.to(node)
-            assert (await client.ask(LIVE + begun))[0] == 200
+            assert (await client.ask(READY + begun))[0] == 200
             assert await client.ended()
 
         with_node(scenario)
@@ -161,8 +165,8 @@ class TestPatience:
             client = await Client.to(node)
             client.writer.transport.pause_reading()
             node.group.facts = {"ready": True, "disk_low": "x" * 20_000_000}
-            client.writer.write(READY)
             await await_until(lambda: node.server.connections, "the connection")
+            client.writer.write(READY)
             await await_until(lambda: not node.server.connections, "a connection to close")
 
         with_node(scenario)
@@ -172,12 +176,13 @@ class TestEnds:
     def test_what_is_under_way_is_finished_and_the_rest_closed(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        monkeypatch.setattr(http_server, "STOP_S", TIMEOUT_S)
         entered, go_on = threading.Event(), threading.Event()
         view = http_server.HttpServer._view
 
         def slow(self: Any, *arguments: Any) -> Any:
             entered.set()
-            go_on.wait(10)
+            go_on.wait(TIMEOUT_S)
             return view(self, *arguments)
 
         async def scenario(node: Node) -> None:
@@ -185,7 +190,7 @@ class TestEnds:
             assert (await idle.ask(GONE))[0] == 404
             monkeypatch.setattr(http_server.HttpServer, "_view", slow)
             busy.writer.write(GONE)
-            await asyncio.to_thread(entered.wait, 10)
+            await asyncio.to_thread(entered.wait, TIMEOUT_S)
             stopping = asyncio.ensure_future(node.server.stop())
             assert await idle.ended()
             go_on.set()

@@ -11,13 +11,14 @@ from django.contrib.auth.models import User
 from raftdjango.node.http.wrong_logins import WINDOW_S, WRONG_MAX, WrongLogins
 from tests.api.callers import Caller, refusal, still_serves, with_node
 from tests.api.nodes import Node
+from tests.waiting import TIMEOUT_S
 
 TOKEN = "what-monitoring-sends"
 
 
 def get(node: Node, path: str = "metrics", token: str | None = None, **more: Any) -> Any:
     headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-    return requests.get(f"{node.url}/raft/v1/{path}", headers=headers, timeout=30, **more)
+    return requests.get(f"{node.url}/raft/v1/{path}", headers=headers, timeout=TIMEOUT_S, **more)
 
 
 def test_wrong_passwords_are_logged_and_then_no_longer_checked(

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from raftdjango.node.transport import calls
 from raftdjango.node.transport.interface import Forward
 from tests.api.callers import HEARTBEAT
 from tests.api.nodes import Node, make_node
@@ -90,7 +89,7 @@ def test_an_address_that_drops_packets_does_not_hide_the_others(
             try:
                 await n2.join(urls)
                 n1.transport.send("n2", HEARTBEAT)
-                await await_until(lambda: n2.group.items, "the items", calls.CONNECT_S)
+                await await_until(lambda: n2.group.items, "the items")
             finally:
                 await n1.stop()
                 await n2.stop()

@@ -11,6 +11,7 @@ from django.contrib.auth.models import User
 
 from tests.api.callers import Caller, refusal, with_node
 from tests.api.nodes import Node
+from tests.waiting import TIMEOUT_S
 
 
 class TestFacts:
@@ -32,19 +33,19 @@ class TestFacts:
 
     def test_health(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            live = requests.get(n2.url + "/raft/v1/health/live", timeout=10)
+            live = requests.get(n2.url + "/raft/v1/health/live", timeout=TIMEOUT_S)
             assert (live.status_code, live.json()) == (200, {"status": "ok"})
             ready = n2.url + "/raft/v1/health/ready"
-            assert refusal(requests.get(ready, timeout=10)) == (503, "not_ready")
+            assert refusal(requests.get(ready, timeout=TIMEOUT_S)) == (503, "not_ready")
             n2.group.facts = {"leader": "n1", "ready": True, "not_ready_reason": ""}
-            assert requests.get(ready, timeout=10).status_code == 200
+            assert requests.get(ready, timeout=TIMEOUT_S).status_code == 200
             n2.group.facts["disk_low"] = "the disk is nearly full"
-            answer = requests.get(ready, timeout=10)
+            answer = requests.get(ready, timeout=TIMEOUT_S)
             assert answer.status_code == 200
             assert answer.json() == {"status": "ok", "warning": "the disk is nearly full"}
             reason = "stopped applying: the disk is full"
             n2.group.facts = {"leader": "n1", "ready": False, "not_ready_reason": reason}
-            answer = requests.get(ready, timeout=10)
+            answer = requests.get(ready, timeout=TIMEOUT_S)
             assert refusal(answer) == (503, "not_ready")
             assert reason in answer.json()["detail"]
 
@@ -56,7 +57,9 @@ class TestFacts:
         def scenario(n2: Node, n1: Caller) -> None:
             def statuses() -> list[int]:
                 paths = ("/", "/raft/v1/health/live", "/raft/v1/health/ready")
-                return [requests.options(n2.url + path, timeout=10).status_code for path in paths]
+                return [
+                    requests.options(n2.url + path, timeout=TIMEOUT_S).status_code for path in paths
+                ]
 
             assert statuses() == [200, 200, 503]
             n2.group.facts = {"ready": True}
@@ -77,7 +80,7 @@ class TestFacts:
             n2.group.facts = self.FACTS
 
             def get(**headers: str) -> requests.Response:
-                return requests.get(n2.url + path, headers=headers, timeout=10)
+                return requests.get(n2.url + path, headers=headers, timeout=TIMEOUT_S)
 
             response = get()
             assert refusal(response) == (401, "not_authenticated")
@@ -100,7 +103,9 @@ class TestFacts:
                 receiver="n2",
                 boot=n2.transport.signer.boot,
             )
-            response = requests.get(n2.url + path, headers={"Authorization": header}, timeout=10)
+            response = requests.get(
+                n2.url + path, headers={"Authorization": header}, timeout=TIMEOUT_S
+            )
             assert response.json() == self.FACTS
 
         with_node(scenario)
@@ -108,9 +113,9 @@ class TestFacts:
     def test_without_a_secret_loopback_may_look(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             n2.group.facts = self.FACTS
-            response = requests.get(n2.url + "/raft/v1/default/status", timeout=10)
+            response = requests.get(n2.url + "/raft/v1/default/status", timeout=TIMEOUT_S)
             assert response.json() == self.FACTS
-            page = requests.get(n2.url + "/raft/v1/metrics", timeout=10)
+            page = requests.get(n2.url + "/raft/v1/metrics", timeout=TIMEOUT_S)
             assert page.headers["Content-Type"].startswith("text/plain; version=0.0.4")
             assert 'raftdjango_term{group="default"} 3\n' in page.text
             assert 'raftdjango_is_leader{group="default"} 1\n' in page.text
@@ -127,7 +132,7 @@ class TestFacts:
     def test_nothing_else_is_there(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             for path in ("/", "/admin/", "/raft/v1/default/leader", "/raft/v1/"):
-                assert refusal(requests.get(n2.url + path, timeout=10)) == (404, "not_found")
+                assert refusal(requests.get(n2.url + path, timeout=TIMEOUT_S)) == (404, "not_found")
 
         with_node(scenario)
 
@@ -138,7 +143,7 @@ class TestFacts:
 
             n2.group.status = broken  # type: ignore[method-assign]
             url = n2.url + "/raft/v1/default/status"
-            assert refusal(requests.get(url, timeout=10)) == (500, "error")
+            assert refusal(requests.get(url, timeout=TIMEOUT_S)) == (500, "error")
 
         with_node(scenario, secret="")
         assert "no such thing" in caplog.text

@@ -22,7 +22,7 @@ from raftdjango.node.transport.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller
 from tests.api.nodes import Node, make_node, running
-from tests.waiting import await_until
+from tests.waiting import TIMEOUT_S, await_until
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -74,7 +74,7 @@ class Peer:
 
     async def ended(self) -> None:
         """Check that the node has closed the connection, and serves the next."""
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(TIMEOUT_S):
             try:
                 while await self.reader.read(1000):
                     pass
@@ -90,6 +90,9 @@ class Peer:
 
 
 def on_stream(scenario: Callable[[Node, Peer], Awaitable[None]], **settings: Any) -> None:
+    # The fake peer sends no keepalives, and its silence must not be what ends a stream.
+    settings.setdefault("election_timeout_ms", 3_600_000)
+
     async def main() -> None:
         n2 = make_node("n2", **settings)
         await n2.listen()
@@ -246,7 +249,7 @@ def test_what_a_node_has_of_its_cluster_is_told_when_it_changes() -> None:
             await await_until(
                 lambda: n2.roster._reported_cluster == b"X" * 16, "news of the cluster"
             )
-            assert len(n2.group.items) == 2
+            await await_until(lambda: len(n2.group.items) == 2, "the second heartbeat")
             assert not n1.group.cut_off
 
     asyncio.run(main())
@@ -278,7 +281,8 @@ def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened
 def test_large_entries_delay_no_heartbeat() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            await await_until(lambda: n1.transport._links["n2"].entries.outgoing, "the streams")
+            lanes = n1.transport._links["n2"].lanes.values()
+            await await_until(lambda: all(lane.outgoing for lane in lanes), "the streams")
             huge = Forward(b"id", bytes(20_000_000))
             n1.transport.send("n2", huge)
             n1.transport.flush()

@@ -9,7 +9,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ from raftdjango.ops.certificates import make_certificates
 from tests.api.callers import HEARTBEAT, refusal
 from tests.api.nodes import Node, make_node
 from tests.harness import free_ports
-from tests.waiting import await_until
+from tests.waiting import TIMEOUT_S, await_until
 
 TOKEN = "what monitoring sends"
 
@@ -182,7 +182,7 @@ def served(node: Node, scenario: Callable[[], object], run: Any = uvloop.run) ->
 
 
 def presented(node: Node) -> str:
-    return ssl.get_server_certificate(node.server.address, timeout=30)
+    return ssl.get_server_certificate(node.server.address, timeout=TIMEOUT_S)
 
 
 def test_a_blocking_request_names_the_fault_too(files: dict[str, str]) -> None:
@@ -190,7 +190,7 @@ def test_a_blocking_request_names_the_fault_too(files: dict[str, str]) -> None:
 
     def scenario() -> None:
         with new_session("") as session, pytest.raises(OSError, match="SSL") as refused:
-            session.get(https(node), timeout=30)
+            session.get(https(node), timeout=TIMEOUT_S)
         assert "Set RAFTDJANGO['CA_FILE']" in describe_failure(refused.value)[1]
 
     served(node, scenario)
@@ -205,7 +205,9 @@ def test_a_renewed_certificate_is_used_and_half_a_renewal_is_not(
     def days_left() -> int:
         with new_session(files["ca_file"]) as session:
             headers = {"Authorization": f"Bearer {TOKEN}"}
-            text = session.get(f"{https(node)}/raft/v1/metrics", headers=headers, timeout=30).text
+            text = session.get(
+                f"{https(node)}/raft/v1/metrics", headers=headers, timeout=TIMEOUT_S
+            ).text
         return round(int(text.split("\nraftdjango_certificate_seconds_left ")[1]) / 86400)
 
     def scenario() -> None:
@@ -239,15 +241,16 @@ def test_clients_that_do_not_finish_a_handshake_harm_nothing(
     def scenario() -> None:
         socket.create_connection(node.server.address).close()
         for sent in (b"\x16", b"\x16 is no handshake"):
-            with socket.create_connection(node.server.address, timeout=30) as client:
+            with socket.create_connection(node.server.address, timeout=TIMEOUT_S) as client:
                 client.sendall(sent)
-                while client.recv(100):
-                    pass
-        monkeypatch.undo()
+                with suppress(ConnectionResetError):  # The server has closed it, bytes unread.
+                    while client.recv(100):
+                        pass
+        monkeypatch.setattr(server, "HANDSHAKE_S", TIMEOUT_S)
         for sent in (b"", b"\x16"):
             left_open.append(socket.create_connection(node.server.address))
             left_open[-1].sendall(sent)
-        assert refusal(requests.get(node.url, timeout=30)) == (400, "tls_required")
+        assert refusal(requests.get(node.url, timeout=TIMEOUT_S)) == (400, "tls_required")
         assert presented(node)
 
     served(node, scenario, run)

@@ -18,7 +18,7 @@ from raftcore.messages import (
 )
 from raftcore.types import Entry, EntryKind
 from raftdjango.node.bootstrap.decisions import Roster
-from raftdjango.node.transport import links
+from raftdjango.node.transport import calls, links
 from raftdjango.node.transport.calls import Peer
 from raftdjango.node.transport.transport import Transport
 from raftdjango.wire.peer_pb2 import MemberFacts
@@ -89,6 +89,7 @@ def test_a_restarted_peer_is_found_again_and_takes_no_old_requests() -> None:
             n1.transport.send("n2", append(b"one"))
             await await_until(lambda: n2.group.items, "the items")
             urls = {"n1": n1.url, "n2": n2.url}
+            assert not n1.group.gone
             await n2.stop()
             again = make_node("n2", listen=listen)
             n1.transport.send("n2", append(b"lost"))
@@ -97,6 +98,8 @@ def test_a_restarted_peer_is_found_again_and_takes_no_old_requests() -> None:
                 "the streams to end",
             )
             assert n1.group.cut_off
+            # The node learns this without sending anything, so an election need not wait.
+            await await_until(lambda: n1.group.gone == {"n2"}, "n2 to count as gone")
             n1.transport.send("n2", append(b"lost, too"))
             await await_until(
                 lambda: ("n2", append(b"lost, too")) in n1.group.lost, "undelivered items"
@@ -161,14 +164,29 @@ def test_a_stuck_peer_does_not_delay_the_others() -> None:
                 n1.transport.send("n2", append(b"one"))
                 n1.transport.send("n3", heartbeat())
                 await await_until(lambda: n3.group.items, "the items")
-                began = asyncio.get_running_loop().time()
-                await await_until(lambda: n1.group.lost, "undelivered items")
-                election_s = n1.settings.election_timeout_ms / 1000
-                assert asyncio.get_running_loop().time() - began < election_s
-                assert ("n2", heartbeat()) in n1.group.lost
+                assert not n1.group.lost, "the call to n2 is still under way"
             finally:
                 await n1.stop()
                 await n3.stop()
+
+    asyncio.run(main())
+
+
+def test_a_call_to_a_stuck_peer_is_given_up_before_the_election_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(calls, "CONNECT_S", 0.05)
+
+    async def main() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as stuck:
+            n1 = make_node("n1", election_timeout_ms=3_600_000)
+            await n1.listen()
+            await n1.join({"n1": n1.url, "n2": f"http://127.0.0.1:{stuck.getsockname()[1]}"})
+            try:
+                n1.transport.send("n2", heartbeat())
+                await await_until(lambda: ("n2", heartbeat()) in n1.group.lost, "undelivered items")
+            finally:
+                await n1.stop()
 
     asyncio.run(main())
 
@@ -235,6 +253,9 @@ def test_forming_is_asked_before_anything_reaches_the_node() -> None:
 
 
 def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None:
+    def warnings() -> list[str]:
+        return [text for text in caplog.messages if "Make them equal" in text]
+
     async def main() -> None:
         n1, n2 = make_node("n1"), make_node("n2")
         await n1.listen()
@@ -245,6 +266,7 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
         try:
             n1.transport.send("n2", heartbeat())
             await await_until(lambda: n1.group.lost, "undelivered items")
+            await await_until(lambda: len(warnings()) >= 4, "both nodes to call and be called")
             assert not n2.group.items
         finally:
             await n1.stop()
@@ -252,11 +274,10 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
 
     with caplog.at_level("WARNING", "raftdjango.node"):
         asyncio.run(main())
-    both = [r.getMessage() for r in caplog.records if "Make them equal" in r.getMessage()]
-    assert len(both) == 4, (
+    assert len(warnings()) == 4, (
         "each side's log names both lists, once as the caller and once as the called"
     )
-    assert all("n3: http://127.0.0.1:9" in text and "n1: http" in text for text in both)
+    assert all("n3: http://127.0.0.1:9" in text and "n1: http" in text for text in warnings())
 
 
 def test_one_secretless_pair_on_loopback() -> None:

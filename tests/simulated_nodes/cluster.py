@@ -146,7 +146,7 @@ class Cluster:
         node_id = node_id or name
         nodes = nodes or self.urls | {node_id: f"http://{name}"}
         given = {"node_id": node_id, "nodes": nodes, "data_dir": self.folder / name / "raft"}
-        machine = Machine(self, name, Settings(**given, **self._settings | settings))
+        machine = Machine(self, name, Settings(**given | self._settings | settings))
         machine.joins = joins
         self._machines[name] = machine
         return machine

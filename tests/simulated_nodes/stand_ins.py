@@ -178,6 +178,7 @@ def installed(rng: random.Random):
     put(replica_group, "WorkerSocket", SimulatedWorkerSocket)
     put(replica_process, "HttpServer", lambda node: NoHttpServer())
     put(uplink, "open_stream", open_stream)
+    put(client_socket, "group_of", lambda alias: alias)  # `DATABASES` need not have each group.
     put(client_socket, "Stream", SimulatedStream)
     put(transport, "PeerLink", SimulatedLink)
     put(receive, "PostClient", BlockingCalls)

@@ -10,6 +10,7 @@ import asyncio
 import contextvars
 import heapq
 import itertools
+import math
 import random
 from collections import deque
 from contextlib import suppress
@@ -164,6 +165,9 @@ class Loop(asyncio.AbstractEventLoop):
         handle = asyncio.TimerHandle(when, callback, arguments, self, context)
         process = handle._context.get(PROCESS)
         due_s = when if process is None else process.world_s(when)
+        if due_s <= self.now_s and when > self.time():
+            # After rounding, a process that sleeps until a full second would never get there.
+            due_s = math.nextafter(self.now_s, math.inf)
         heapq.heappush(self._timers, (max(due_s, self.now_s), next(self._order), handle))
         return handle
 

@@ -67,29 +67,38 @@ def read_page() -> dict[str, Names]:
     return modules
 
 
-def read_released() -> dict[str, Names]:
-    parts = re.split(r"^\[(.+)\]\n", (HERE / "released_api.txt").read_text(), flags=re.MULTILINE)
-    return {
-        module: parse(re.split(r"\n\s*| (?=\.)", text.strip()))
+def without_comments(file: str) -> str:
+    return re.sub(r"^#.*\n", "", (HERE / file).read_text(), flags=re.MULTILINE)
+
+
+def read_released() -> list[tuple[str, Names]]:
+    """Return each module with its names, once for each release that has added to it."""
+    parts = re.split(r"^\[(.+)\]\n", without_comments("released_api.txt"), flags=re.MULTILINE)
+    return [
+        (module, parse(re.split(r"\n\s*| (?=\.)", text.strip())))
         for module, text in zip(parts[1::2], parts[2::2], strict=True)
-    }
+    ]
 
 
 PAGE = read_page()
 RELEASED = read_released()
 
 
-@pytest.fixture(scope="module")
-def code() -> dict[str, dict[str, Any]]:
-    """What describe.py says about each name in the `__all__` of each public module."""
+def output_of(program: str, *arguments: str) -> str:
     result = subprocess.run(
-        [sys.executable, HERE / "describe.py", *PAGE],
+        [sys.executable, HERE / program, *arguments],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
     )
     assert result.returncode == 0, result.stderr
-    return json.loads(result.stdout)
+    return result.stdout
+
+
+@pytest.fixture(scope="module")
+def code() -> dict[str, dict[str, Any]]:
+    """What describe.py says about each name in the `__all__` of each public module."""
+    return json.loads(output_of("describe.py", *PAGE))
 
 
 def flattened(module: dict[str, Any]) -> Names:
@@ -171,14 +180,23 @@ def test_incompatible_signatures_are_recognised(new: str, broken: list[str]) -> 
     assert list(incompatibilities("(a, b=1, *, c=2)", new)) == broken
 
 
-@pytest.mark.parametrize("module", RELEASED)
-def test_released_code_still_runs(module: str, code: dict[str, Any]) -> None:
+@pytest.mark.parametrize(("module", "names"), RELEASED, ids=[module for module, _ in RELEASED])
+def test_released_code_still_runs(module: str, names: Names, code: dict[str, Any]) -> None:
     actual = flattened(code[module])
-    for name, signature in RELEASED[module].items():
+    for name, signature in names.items():
         assert name in actual
         if signature:
             assert actual[name], f"{name} was callable"
             assert list(incompatibilities(signature, actual[name])) == [], name
+
+
+def test_released_settings_commands_and_routes_still_exist() -> None:
+    released = set(without_comments("released_interface.txt").splitlines())
+    now = set(output_of("describe_interface.py").splitlines())
+    assert {line for line in released - now if not line.endswith(" is required")} == set()
+    # An argument may become optional, but a released command may not require another one.
+    required = [line for line in now - released if line.endswith(" is required")]
+    assert [line for line in required if line.rsplit(" ", 3)[0] in released] == []
 
 
 def test_the_manual_imports_only_public_names() -> None:

@@ -1,0 +1,72 @@
+"""A program that prints the settings, commands and routes of the raftdjango that it imports.
+
+Each line is one thing that a project or a script can rely on. It also runs with earlier releases.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import re
+import sys
+from collections.abc import Iterator
+
+import django
+from django.conf import settings
+from django.core.management import BaseCommand, get_commands, load_command_class
+
+OWN_COMMANDS = "raft"
+"""The other commands only extend Django's, whose options differ between its versions."""
+
+
+def setting_lines() -> Iterator[str]:
+    from raftdjango.conf import Settings
+
+    for field in dataclasses.fields(Settings):
+        yield f"setting {field.name.upper()}"
+        if isinstance(field.default, int | float | str):
+            yield f"setting {field.name.upper()} defaults to {field.default!r}"
+
+
+def parser_lines(name: str, parser: argparse.ArgumentParser, djangos: set[str]) -> Iterator[str]:
+    yield f"command {name}"
+    positions = (each for each in parser._actions if not each.option_strings)
+    arguments = {action: f"ARGUMENT{number}" for number, action in enumerate(positions, 1)}
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for verb, of_verb in action.choices.items():
+                yield from parser_lines(f"{name} {verb}", of_verb, djangos)
+            continue
+        for spelling in set(action.option_strings or [arguments[action]]) - djangos:
+            line = f"command {name} {spelling}"
+            yield line + " VALUE" * (bool(action.option_strings) and action.nargs != 0)
+            yield from (f"{line} {choice}" for choice in action.choices or ())
+            if action.nargs in ("*", "+") or isinstance(action, argparse._AppendAction):
+                yield f"{line} takes several"
+            if action.required and action.nargs != "*":
+                yield f"{line} is required"
+
+
+def command_lines() -> Iterator[str]:
+    djangos = set(BaseCommand().create_parser("", "")._option_string_actions)
+    for name, app in get_commands().items():
+        if app == "raftdjango" and name.startswith(OWN_COMMANDS):
+            parser = load_command_class(app, name).create_parser("manage.py", name)
+            yield from parser_lines(name, parser, djangos)
+
+
+def route_lines() -> Iterator[str]:
+    from raftdjango.api.urls import urlpatterns
+
+    for route in urlpatterns:
+        path = re.sub(r"<.*?>", "*", str(route.pattern))
+        methods = [each for each in ("get", "post") if hasattr(route.callback.view_class, each)]
+        yield from (f"route {method.upper()} /{path}" for method in methods)
+
+
+if __name__ == "__main__":
+    apps = ["django.contrib.auth", "django.contrib.contenttypes", "rest_framework", "raftdjango"]
+    settings.configure(INSTALLED_APPS=apps)
+    django.setup()
+    lines = {*setting_lines(), *command_lines(), *route_lines()}
+    sys.stdout.writelines(f"{line}\n" for line in sorted(lines))

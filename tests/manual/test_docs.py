@@ -17,7 +17,8 @@ from raftdjango.api.urls import urlpatterns
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
-LINKING = [*PAGES, ROOT / "CHANGELOG.md", *sorted((ROOT / "tests").rglob("README.md"))]
+LINKING = [*PAGES, *(ROOT / f"{name}.md" for name in ("CHANGELOG", "CONTRIBUTING", "SECURITY"))]
+LINKING += sorted((ROOT / "tests").rglob("README.md"))
 
 
 def sections(page: str, level: str = "###") -> dict[str, str]:

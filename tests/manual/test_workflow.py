@@ -1,0 +1,25 @@
+"""GitHub's workflow is valid, and calls what exists."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.needs import find
+
+ROOT = Path(__file__).resolve().parents[2]
+WORKFLOW = ROOT / ".github/workflows/ci.yml"
+
+
+def test_it_calls_targets_of_the_makefile() -> None:
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    assert {"test"} <= set(re.findall(r"run: make ([a-z-]+)", WORKFLOW.read_text())) <= targets
+
+
+@pytest.mark.needs("actionlint")
+def test_actionlint_accepts_it() -> None:
+    done = subprocess.run([find("actionlint"), WORKFLOW], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

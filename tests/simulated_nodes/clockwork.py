@@ -219,8 +219,8 @@ class Loop(asyncio.AbstractEventLoop):
 
     def call_exception_handler(self, context) -> None:
         process = PROCESS.get()
-        if process is None or process.alive:
-            error = context.get("exception")
+        error = context.get("exception")
+        if (process is None or process.alive) and not isinstance(error, PowerOff):
             self.error = error or Violation(context.get("message"))
 
     def is_running(self) -> bool:

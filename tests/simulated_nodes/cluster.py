@@ -22,10 +22,11 @@ import shutil
 import sqlite3
 import tempfile
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Self
+from unittest import mock
 
 from django.db import OperationalError
 
@@ -219,6 +220,12 @@ class Cluster:
         """End raftnodes at once. What they have written stays, unlike after `lose_power`."""
         for name in names or self._machines:
             self[name].kill()
+
+    def kill_when(self, name: str, condition: Callable[[], object]) -> None:
+        """Kill a raftnode at its first use of the disk at which the condition holds."""
+        machine = self[name]
+        with mock.patch.object(machine, "before_io", lambda path: condition() and machine.die()):
+            assert not (why := self.await_end(name)), why
 
     def await_end(self, name: str) -> str:
         """Wait until a raftnode has ended. Return why it failed, or "" if it did not."""

@@ -6,6 +6,7 @@ import errno
 import os
 import random
 import shutil
+import sqlite3
 import struct
 import traceback
 from collections.abc import Callable, Iterator
@@ -20,7 +21,7 @@ from raftdjango.node.process import RaftNode
 from raftdjango.node.replica.process import ReplicaNode
 from raftdjango.wire.peer_pb2 import Join
 from tests.harness.damage import beside
-from tests.simulated_nodes.clockwork import PowerOff, Process, Violation, the_loop
+from tests.simulated_nodes.clockwork import Event, PowerOff, Process, Violation, the_loop
 from tests.storage.disks import PowerCut, PowerCutDisk
 
 GROUP = "default"
@@ -57,6 +58,7 @@ class Disk(PowerCutDisk):
     def _operation(self) -> None:
         if not self._machine.is_up:
             raise PowerOff
+        self._machine.before_io(self._machine.settings.data_dir)
         try:
             super()._operation()
         except PowerCut:
@@ -93,6 +95,10 @@ class Machine:
         """What its raftnode finds free on the disk. At 0, writing the log fails."""
         self.before_applying: Callable[[], object] | None = None
         """Its applier calls this before each batch. It may wait, or raise a fault."""
+        self.before_io: Callable[[Path], object] = lambda path: None
+        """Its processes call this before they sync a file or open a database, and with `DATA_DIR`
+        before each operation of a log. It may raise a fault, or call `die`.
+        """
         self.process: Process | None = None
         self.node: RaftNode | ReplicaNode | None = None
         self.has_started = False
@@ -198,6 +204,20 @@ class Machine:
         if self.is_up:
             self._end()
 
+    def die(self) -> None:
+        """Have the raftnode killed at this very point of its own code."""
+        self.process.paused = True
+        the_loop().in_the_world(0.0, self.kill)
+        with suppress(Violation):  # The event loop cannot wait for its end, as a thread does.
+            Event().wait()
+        raise PowerOff
+
+    def fill_databases(self) -> None:
+        """Have SQLite find the disk full whenever a database that is open now has to grow."""
+        for connection in self.process.connections:
+            with suppress(sqlite3.ProgrammingError):  # It is closed.
+                connection.execute("PRAGMA max_page_count = 1")
+
     def lose_power(self) -> None:
         """End the raftnode, and lose what was not synced."""
         self.power_cuts += 1
@@ -211,8 +231,8 @@ class Machine:
 
     def _end(self) -> None:
         # Closing a database tidies up; a process that is killed closes nothing.
-        kept = {}
-        for database in self.databases.values():
+        kept, databases = {}, [path.resolve() for path in self.databases.values()]
+        for database in databases:
             log, shared = beside(database, "-wal"), beside(database, "-shm")
             kept |= {path: path.read_bytes() for path in (database, log) if path.exists()}
             if shared.exists() and log in kept:
@@ -222,7 +242,7 @@ class Machine:
             # Another file: to what a worker has left open, SQLite would else add what comes next in this process.
             path.unlink(missing_ok=True)
             path.write_bytes(content)
-        for database in self.databases.values():
+        for database in databases:
             beside(database, "-shm").unlink(missing_ok=True)
 
     def _release(self) -> None:

@@ -54,6 +54,8 @@ class Network:
         """The items that the nodes have sent, by the name of their type."""
         self.carry: Callable[[str, str, object], object] = _unchanged
         """Returns an item as it will arrive, or None if it is lost."""
+        self.carry_answer: Callable[[str, str, object], object] = _unchanged
+        """Returns the answer to a thread's call, such as a piece of a copy, as it will arrive."""
 
     def cut_between(self, one: str, other: str) -> None:
         self.cut |= {(one, other), (other, one)}
@@ -70,7 +72,7 @@ class Network:
     def mend(self) -> None:
         """End all cuts, and carry every item as it is."""
         self.cut.clear()
-        self.carry = _unchanged
+        self.carry = self.carry_answer = _unchanged
 
     def delay_s(self) -> float:
         """From one machine to another."""
@@ -233,7 +235,9 @@ class BlockingCalls:
         network, peer = loop.network, self._peer
         *_, name, what = peer.path.split("/")
         sleep(network.delay_s())
-        machine, group = network.group_at(peer.url, name)
+        # A command calls its own machine's raftnode at the listening address.
+        is_local = peer.node_id == me.settings.node_id and peer.url not in network.machines
+        machine, group = network.group_at(me.settings.url if is_local else peer.url, name)
         if group is None or network.loses(me.name, machine.name):
             sleep(self._timeout_s if group is not None else 0.001)
             raise requests.ConnectionError
@@ -251,7 +255,8 @@ class BlockingCalls:
             sleep(self._timeout_s)
             raise requests.ConnectionError
         sleep(network.delay_s())
-        batch, sender = answers[0], group.transport.identity
+        batch = network.carry_answer(machine.name, me.name, answers[0])
+        sender = group.transport.identity
         if isinstance(batch, CallRefused):
             raise CallRefused(batch.code, batch.detail, sender, group.state.applied_index)
         return Reply(

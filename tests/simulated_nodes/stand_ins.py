@@ -89,12 +89,15 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
     def fsync(descriptor: int) -> None:
         running = PROCESS.get()
         if running is not None:
-            running.machine.on_sync(Path(f"/proc/self/fd/{descriptor}").readlink())
+            path = Path(f"/proc/self/fd/{descriptor}").readlink()
+            running.machine.before_io(path)
+            running.machine.on_sync(path)
 
     def connect(path, **options) -> sqlite3.Connection:
-        connection, running = sqlite3.connect(path, **options), PROCESS.get()
-        if running is not None and path != ":memory:":  # A module keeps one of these.
-            running.connections.append(connection)
+        if (running := PROCESS.get()) is None or path == ":memory:":  # A module keeps one of these.
+            return sqlite3.connect(path, **options)
+        running.machine.before_io(Path(path))
+        running.connections.append(connection := sqlite3.connect(path, **options))
         return connection
 
     def disk_usage(folder):

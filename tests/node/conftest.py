@@ -2,8 +2,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftdjango.node.raft import compaction
 from tests.node.nodes import make_table
 from tests.simulated_nodes.cluster import Cluster
+from tests.simulated_nodes.stand_ins import SEGMENT_BYTES
 
 
 @pytest.fixture
@@ -13,3 +15,11 @@ def cluster():
         cluster.version = make_table(cluster.form().client("n1"))
         cluster.settle()
         yield cluster
+
+
+@pytest.fixture
+def small_logs(monkeypatch):
+    """Limits of the log that a few notes reach."""
+    monkeypatch.setattr(compaction, "LOG_COMPACT_BYTES", SEGMENT_BYTES)
+    monkeypatch.setattr(compaction, "LOG_HELD_UP_BYTES", 2 * SEGMENT_BYTES)
+    monkeypatch.setattr(compaction, "LOG_KEPT_BYTES", 8 * SEGMENT_BYTES)

@@ -2,92 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import partial
+import errno
+import sqlite3
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftcore.status import MemberStatus
-from raftcore.storage.wal import WriteAheadLog
 from raftdjango.entries import VerdictKind
-from raftdjango.node import group, startup
+from raftdjango.node.limits import AWAY_MS
 from raftdjango.node.members import levels
 from raftdjango.node.raft import compaction
-from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, command, insert, make_table
+from raftdjango.ops.status import remarks
+from tests.node.nodes import NODE_TIMEOUT_S, make_table
+from tests.node.notes import (
+    ENOUGH,
+    Notes,
+    await_compaction,
+    first_index,
+    form_with_notes,
+    log_folder,
+)
+from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until
 
-SEGMENT_BYTES = 32 * 1024
+pytestmark = pytest.mark.usefixtures("small_logs")
 
 
-@pytest.fixture(autouse=True)
-def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Segments and limits of a size that tests can fill, and looks many times a second."""
-    log = SimpleNamespace(open=partial(WriteAheadLog.open, segment_bytes=SEGMENT_BYTES))
-    monkeypatch.setattr(startup, "WriteAheadLog", log)
-    monkeypatch.setattr(compaction, "LOG_COMPACT_BYTES", 2 * SEGMENT_BYTES)
-    monkeypatch.setattr(compaction, "LOG_HELD_UP_BYTES", 4 * SEGMENT_BYTES)
-    monkeypatch.setattr(group, "HOUSEKEEPING_TICKS", 2)
+def await_held_up(cluster, by: list[str]) -> None:
+    wait_until(
+        lambda: all(cluster.status(name)["log_held_up_by"] == by for name in cluster.running),
+        f"all to say that {by} hold up the log",
+    )
 
 
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as cluster:
-        cluster.start()
-        cluster.leader()
-        cluster.version = make_table(cluster.client("n1"))
-        cluster.level()
-        yield cluster
-
-
-class Notes:
-    """Writes notes of a kilobyte."""
-
-    def __init__(self, cluster: Cluster, name: str) -> None:
-        self.cluster, self.client, self.written = cluster, cluster.client(name), 0
-        self.proposals: list[tuple[bytes, bytes]] = []
-
-    def write(self, count: int) -> None:
-        for _ in range(count):
-            self.written += 1
-            note = insert(self.cluster.version, self.written, f"{self.written} ".ljust(1000, "x"))
-            self.proposals.append(command(note, client=self.client, expires_in_ms=600_000))
-            outcome = self.client.propose(*self.proposals[-1], timeout_s=NODE_TIMEOUT_S)
-            assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
-
-
-def first_index(cluster: Cluster, name: str) -> int:
-    return cluster.status(name)["log_first_index"]
-
-
-def wait_for_compaction(cluster: Cluster, *names: str, beyond: int = 1) -> None:
-    for name in names or cluster.names:
-        wait_until(lambda name=name: first_index(cluster, name) > beyond, f"{name} to compact")
-
-
-def assert_equal(cluster: Cluster, notes: Notes) -> None:
-    cluster.level()
-    rows = cluster.rows("n1")
-    assert [key for key, _ in rows] == list(range(1, notes.written + 1))
-    assert all(cluster.rows(name) == rows for name in cluster.names)
-
-
-def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster: Cluster) -> None:
+def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
     notes = Notes(cluster, "n1")
-    notes.write(120)
-    wait_for_compaction(cluster)
+    notes.write(2 * ENOUGH)
+    cluster.settle()
+    await_compaction(cluster)
     for name in cluster.names:
+        wait_until(
+            lambda name=name: cluster.status(name)["log_bytes"] < 2 * compaction.LOG_COMPACT_BYTES,
+            f"the log of {name} to shrink",
+        )
         status = cluster.status(name)
         assert status["log_compacted"]
         assert status["log_held_up_by"] == []
-        assert status["log_bytes"] < 4 * SEGMENT_BYTES
     before = {name: first_index(cluster, name) for name in cluster.names}
     formed = cluster.status("n1")["cluster_id"]
-    for name in cluster.names:
-        cluster.crash(name)
-    cluster.start()
-    cluster.leader()
+    cluster.kill()
+    cluster.start().leader()
     # It may have been compacted further since, never less.
     assert all(first_index(cluster, name) >= before[name] for name in cluster.names)
     assert cluster.status("n1")["cluster_id"] == formed
@@ -95,56 +62,95 @@ def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster: Cluster) -
     # Its entry is gone; its verdict is not.
     first = notes.client.propose(*notes.proposals[0], timeout_s=NODE_TIMEOUT_S)
     assert first.verdict.kind is VerdictKind.APPLIED
-    notes.write(60)
-    wait_for_compaction(cluster, beyond=max(before.values()))
-    assert_equal(cluster, notes)
+    notes.write(ENOUGH)
+    await_compaction(cluster, beyond=max(before.values()))
+    notes.assert_everywhere()
 
 
-def test_a_member_that_is_away_finds_all_that_it_lacks(cluster: Cluster) -> None:
-    leader = cluster.leader()
-    away = next(name for name in cluster.names if name != leader)
-    notes = Notes(cluster, leader)
-    notes.write(100)
-    wait_for_compaction(cluster)
-    cluster.level()
+def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
+    away = cluster.followers()[0]
+    notes = Notes(cluster, cluster.leader())
+    notes.write(ENOUGH)
+    await_compaction(cluster)
+    cluster.settle()
     lacks = cluster.status(away)["last_index"] + 1
-    cluster.crash(away)
-    notes.write(250)
-    present = [name for name in cluster.names if name != away]
-    for name in present:
-        wait_until(
-            lambda name=name: cluster.status(name)["log_held_up_by"] == [away],
-            f"{name} to say who holds up the log",
-        )
-        assert 1 < first_index(cluster, name) < lacks
+    cluster.kill(away)
+    notes.write(2 * ENOUGH)
+    await_held_up(cluster, [away])
+    present = cluster.running
+    assert all(1 < first_index(cluster, name) < lacks for name in present)
     # The next leader has kept it, too, and does not know yet how far the one that is away came.
-    for name in present:
-        cluster.crash(name)
-    cluster.start(*present)
-    cluster.leader(present)
-    notes.client = cluster.client(present[0])
-    notes.write(60)
+    cluster.kill()
+    cluster.start(*present).leader()
+    notes.write(ENOUGH)
+    cluster.pass_time(3)
     assert all(first_index(cluster, name) < lacks for name in present)
     cluster.start(away)
-    cluster.leader()
-    wait_for_compaction(cluster, *present, beyond=lacks)
-    assert all(cluster.status(name)["log_held_up_by"] == [] for name in present)
-    assert_equal(cluster, notes)
+    await_compaction(cluster, *present, beyond=lacks)
+    await_held_up(cluster, [])
+    notes.assert_everywhere()
+    assert "Took a copy" not in cluster.log_of(away)
 
 
-def test_not_before_all_members_can_take_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
+    """Much of the log is kept for it, but not without end."""
+    notes = Notes(cluster, "n1")
+    cluster.kill("n3")
+    notes.write(2 * ENOUGH)
+    cluster.pass_time(AWAY_MS / 1000 + 3)
+    await_held_up(cluster, ["n3"])
+    assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
+    assert "The log is long, since part of it is kept for n3" in remarks(cluster.status("n1"))[0]
+    notes.write(2 * ENOUGH)
+    await_compaction(cluster)
+    # A connection that stays open sees the copy.
+    with closing(sqlite3.connect(cluster.database("n3"))) as reading:
+        assert reading.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
+        with notes.steadily():
+            cluster.start("n3")
+            wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "n3 to take a copy")
+            cluster.await_ready("n3")
+        notes.assert_everywhere()
+        assert reading.execute("SELECT count(*) FROM note").fetchall() == [(notes.written,)]
+    assert "needs a copy of another node's database" in cluster.log_of("n3")
+    # It counts as before.
+    cluster.kill("n1")
+    notes.through("n3").write(3)
+    cluster.start("n1")
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("file", ["base.unfinished", "base"])
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_killed_while_it_compacts(cluster, file, is_leader):
+    """Before the new beginning of the log is in place, and as soon as it is."""
+    victim = cluster.leader() if is_leader else cluster.followers()[0]
+    notes = Notes(cluster, victim)
+    killing = cluster.begin(cluster.kill_when, victim, (log_folder(cluster, victim) / file).exists)
+    writing = cluster.begin(notes.write, ENOUGH)
+    killing.result()
+    cluster.start(victim)
+    writing.result()
+    with notes.steadily():
+        await_compaction(cluster)
+        cluster.kill()
+        cluster.start().leader()
+    assert all(first_index(cluster, name) > 1 for name in cluster.names)
+    notes.assert_everywhere()
+
+
+def test_not_before_all_members_can_take_copies(monkeypatch):
     monkeypatch.setattr(levels, "LEVEL", 1)
     with Cluster(3) as cluster:
-        cluster.start()
-        cluster.leader()
+        cluster.start().leader()
         cluster.version = make_table(cluster.client("n1"))
         notes = Notes(cluster, "n1")
-        notes.write(200)
-        cluster.level()
+        notes.write(2 * ENOUGH)
+        cluster.pass_time(3)
         assert all(first_index(cluster, name) == 1 for name in cluster.names)
         monkeypatch.setattr(levels, "LEVEL", 2)
-        notes.write(1)
-        wait_for_compaction(cluster)
+        notes.write()
+        await_compaction(cluster)
 
 
 @pytest.mark.parametrize(
@@ -159,11 +165,10 @@ def test_not_before_all_members_can_take_copies(monkeypatch: pytest.MonkeyPatch)
         (0, None, 61_000, 90),
     ],
 )
-def test_what_a_member_lacks_is_kept_unless_it_is_away(
-    match_index: int, silent_ms: int | None, led_ms: int, needed: int
-) -> None:
-    """Of entries of a megabyte."""
-    store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * 2**20)
+def test_what_a_member_lacks_is_kept_unless_it_is_away(match_index, silent_ms, led_ms, needed):
+    """Of entries of which 128 are as much as is kept."""
+    size = compaction.LOG_KEPT_BYTES // 128
+    store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
     nothing: Any = None
     found = compaction.LogCompactor(
         nothing, store, sync_database=nothing, touch=nothing, on_failure=nothing
@@ -177,37 +182,30 @@ def test_what_a_member_lacks_is_kept_unless_it_is_away(
     assert found.lead(status, led_ms) == needed
 
 
-def test_a_node_alone_compacts_its_log() -> None:
+def test_a_node_alone_compacts_its_log():
     """Also where the database is reached by a link."""
     with Cluster(1) as cluster:
         (cluster.folder / "disk").mkdir()
         cluster.database("n1").symlink_to(cluster.folder / "disk" / "n1.db")
+        notes = form_with_notes(cluster)
+        notes.write(ENOUGH)
+        await_compaction(cluster)
+        cluster.kill()
         cluster.start()
-        cluster.leader()
-        cluster.version = make_table(cluster.client("n1"))
-        notes = Notes(cluster, "n1")
-        notes.write(120)
-        wait_for_compaction(cluster)
-        cluster.crash("n1")
-        cluster.start()
-        cluster.leader()
-        assert_equal(cluster, notes)
+        notes.assert_everywhere()
 
 
-def test_a_database_that_cannot_be_synced_keeps_the_log(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    def full() -> None:
-        raise OSError(5, "Input/output error")
+def test_a_database_that_cannot_be_synced_keeps_the_log(cluster):
+    def fail(path) -> None:
+        if path.name.endswith("-wal"):
+            raise OSError(errno.EIO, "Input/output error")
 
-    one = cluster.nodes["n1"].groups[GROUP].compaction
-    sync, one._sync_database = one._sync_database, full
+    cluster["n1"].before_io = fail
     notes = Notes(cluster, "n1")
-    notes.write(120)
-    wait_for_compaction(cluster, "n2", "n3")
-    wait_until(lambda: "cannot sync the database" in caplog.text, "the warning")
+    notes.write(ENOUGH)
+    await_compaction(cluster, "n2", "n3")
+    wait_until(lambda: "cannot sync the database" in cluster.log_of("n1"), "the warning")
     assert first_index(cluster, "n1") == 1
-    one._sync_database = sync
-    notes.write(1)
-    wait_for_compaction(cluster, "n1")
-    assert_equal(cluster, notes)
+    cluster["n1"].before_io = lambda path: None
+    await_compaction(cluster, "n1")
+    notes.assert_everywhere()

@@ -3,168 +3,107 @@
 from __future__ import annotations
 
 import errno
-import io
 import sqlite3
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raftcore.storage.disk import Disk
-from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node import group, process, startup
-from raftdjango.node.errors import StartRefused
 from raftdjango.node.health import free_space
-from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, command, insert, make_table
+from tests.node.nodes import NODE_TIMEOUT_S, command, insert, write
+from tests.node.notes import Notes
 from tests.waiting import wait_until
 
 MIB = 1 << 20
-SIZE = 10_000 * MIB
-
-
-class OneDisk:
-    """The disk of one of the nodes, as full as a test wants it."""
-
-    def __init__(self, cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.cluster, self.name, self.free = cluster, name, SIZE
-        self.refuses_log = False
-        self._write = Disk.write
-        monkeypatch.setattr(Disk, "write", lambda *arguments: self.write(*arguments))
-        monkeypatch.setattr(free_space.shutil, "disk_usage", self.usage)
-
-    def usage(self, folder: Path) -> Any:
-        free = self.free if folder == self.cluster.folder / self.name else SIZE
-        return SimpleNamespace(total=SIZE, free=free)
-
-    def write(self, disk: Disk, file: io.FileIO, data: bytes, offset: int) -> None:
-        if self.refuses_log and f"/{self.name}/" in str(file.name):
-            raise OSError(errno.ENOSPC, "No space left on device")
-        self._write(disk, file, data, offset)
-
-    def fill(self, what: str) -> None:
-        """Let the log or the database grow no more."""
-        self.free = 0
-        self.refuses_log = what == "log"
-        if what == "database":
-            connection = self.cluster.nodes[self.name].groups[GROUP].opened.connection
-            self.cluster.thread.call(connection.execute, "PRAGMA max_page_count = 1")
-
-    def make_room(self) -> None:
-        self.refuses_log, self.free = False, SIZE
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as cluster:
-        cluster.start()
-        cluster.leader()
-        yield cluster
+ROOM = 10_000 * MIB
 
 
 @pytest.mark.parametrize("what", ["log", "database"])
-def test_it_goes_on_by_itself_and_loses_nothing(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, what: str
-) -> None:
+def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
     """The leader's disk is full; the other nodes' workers write all the while."""
-    name = cluster.leader()
-    other = next(each for each in cluster.names if each != name)
-    own, others = cluster.client(name), cluster.client(other)
-    version = make_table(own)
-    text = "x" * 100_000
-    written = []
-
-    def write(client: Any = others) -> None:
-        key = len(written) + 1
-        proposal = command(insert(version, key, text), client=client)
-        outcome = client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is VerdictKind.APPLIED
-        written.append((key, text))
-
-    write(own)
-    cluster.level()
-    disk = OneDisk(cluster, name, monkeypatch)
-    disk.fill(what)
+    name, others = cluster.leader(), cluster.followers()
+    own, notes = cluster.client(name), Notes(cluster, name)
+    notes.write()
+    cluster.settle()
+    cluster[name].free_bytes = 0 if what == "log" else 1
+    if what == "database":
+        cluster[name].fill_databases()
+    doubtful = command(insert(cluster.version, 1000, "x" * 100_000), client=own)
     with pytest.raises(CommitUncertain, match="the disk is full") as uncertain:
-        own.propose(*command(insert(version, 1000, text), client=own), timeout_s=NODE_TIMEOUT_S)
-    for _ in range(5):
-        write()
-    says = f"the disk is full; it goes on by itself once 144 MiB are free in {cluster.folder}"
-    with pytest.raises(ClusterUnavailable, match=f"Nothing was written: on node {name} {says}"):
-        write(own)
-    status = own.status(timeout_s=NODE_TIMEOUT_S)
-    assert not status["ready"]
-    assert status["not_ready_reason"].startswith(says)
-    wait_until(lambda: not cluster.status(name)["may_serve_reads"], "it to know that it is stale")
-    assert cluster.leader([each for each in cluster.names if each != name]) != name
+        own.propose(*doubtful, timeout_s=NODE_TIMEOUT_S)
+    with notes.through(others[0]).steadily():
+        says = f"the disk is full; it goes on by itself once 144 MiB are free in {cluster.folder}"
+        with pytest.raises(ClusterUnavailable, match=f"Nothing was written: on node {name} {says}"):
+            write(cluster, own, 1001)
+        status = cluster.status(name)
+        assert not status["ready"]
+        assert status["not_ready_reason"].startswith(says)
+        wait_until(lambda: not cluster.status(name)["may_serve_reads"], "it to know it is stale")
+        cluster.leader(*others)
 
-    disk.make_room()
-    wait_until(lambda: write() or cluster.status(name)["ready"], "the node to go on")
-    write(own)
+        cluster[name].free_bytes = ROOM
+        cluster.await_ready(name)
+    notes.through(name).write()
     made = uncertain.value.resolve(NODE_TIMEOUT_S)
-    cluster.level()
-    expected = written + [(1000, text)] * bool(made)
     assert made is not None
-    assert all(cluster.rows(each) == expected for each in cluster.names)
-    assert not cluster.nodes[name].failure
+    cluster.assert_equal(*cluster.names)
+    assert [key for key, _ in cluster.rows(name)] == [*range(1, notes.written + 1), *[1000] * made]
 
 
-@pytest.mark.parametrize("what", ["the log", "the database"])
-def test_a_disk_that_is_full_again_at_once(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, what: str
-) -> None:
+@pytest.mark.parametrize("what", ["log", "database"])
+def test_a_disk_that_is_full_again_at_once(cluster, what):
     """There seemed to be room, and the group cannot be opened anew for want of it."""
-    name = next(each for each in cluster.names if each != cluster.leader())
-    own = cluster.client(name)
-    version = make_table(own)
-    disk = OneDisk(cluster, name, monkeypatch)
-    attempts = []
+    name = cluster.followers()[0]
+    machine, own, attempts = cluster[name], cluster.client(name), []
 
-    def open_group(*arguments: Any, **options: Any) -> Any:
-        attempts.append(disk.free)
-        if disk.free == SIZE:
-            return startup.open_group(*arguments, **options)
-        error = OSError(errno.ENOSPC, "No space left on device")
-        if what == "the database":
+    def refuse(path: Path) -> None:
+        if what == "log" and path == cluster.data_dir(name):
+            error = OSError(errno.ENOSPC, "No space left on device")
+        elif what == "database" and path == cluster.database(name):
             error = sqlite3.OperationalError("database or disk is full")
             error.sqlite_errorcode = sqlite3.SQLITE_FULL
-        raise StartRefused(f"{what} cannot be used") from error
+        else:
+            return
+        attempts.append(path)
+        raise error
 
-    monkeypatch.setattr(process, "open_group", open_group)
-    disk.fill("log")
+    machine.free_bytes = 0
     with pytest.raises(CommitUncertain, match="the disk is full"):
-        own.propose(*command(insert(version, 1, "x"), client=own), timeout_s=NODE_TIMEOUT_S)
-    disk.refuses_log, disk.free = False, SIZE - 1
+        write(cluster, own, 1)
+    machine.free_bytes, machine.before_io = ROOM, refuse
     wait_until(lambda: len(attempts) > 1, "attempts to open the group")
-    assert "it goes on by itself" in own.status(timeout_s=NODE_TIMEOUT_S)["not_ready_reason"]
+    assert "it goes on by itself" in cluster.status(name)["not_ready_reason"]
     with pytest.raises(ClusterUnavailable, match="the disk is full"):
-        own.propose(*command(insert(version, 2, "x"), client=own), timeout_s=NODE_TIMEOUT_S)
+        write(cluster, own, 2)
 
-    disk.make_room()
-    wait_until(lambda: cluster.status(name)["ready"], "the node to go on")
-    own.propose(*command(insert(version, 3, "x"), client=own), timeout_s=NODE_TIMEOUT_S)
-    cluster.level()
-    assert cluster.rows(name)[-1] == (3, "x")
-    assert not cluster.nodes[name].failure
+    machine.before_io = lambda path: None
+    cluster.await_ready(name)
+    write(cluster, own, 3)
+    cluster.assert_equal(*cluster.names)
+    assert cluster.rows(name)[-1] == (3, "note 3")
 
 
-def test_little_room_is_told_once(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(group, "HOUSEKEEPING_TICKS", 2)
-    monkeypatch.setattr(group, "FREE_SPACE_TICKS", 2)
-    disk = OneDisk(cluster, "n2", monkeypatch)
-    disk.free = 999 * MIB
-    says = f"the disk is nearly full: 999 MiB are free in {cluster.folder / 'n2'}"
+def test_little_room_is_told_once(cluster):
+    machine = cluster["n2"]
+    machine.free_bytes = 999 * MIB
+    says = f"the disk is nearly full: 999 MiB are free in {cluster.data_dir('n2')}"
     wait_until(lambda: cluster.status("n2")["disk_low"] == says, "a warning")
-    disk.free -= MIB
+    machine.free_bytes -= MIB
     wait_until(lambda: "998 MiB" in cluster.status("n2")["disk_low"], "a look")
     assert cluster.status("n2")["ready"]
-    assert caplog.text.count("nearly full") == 1
-    disk.free = 1001 * MIB
+    assert cluster.log_of("n2").count("nearly full") == 1
+    machine.free_bytes = 1025 * MIB
     wait_until(lambda: not cluster.status("n2")["disk_low"], "the end of the warning")
+
+
+def test_a_small_disk_is_nearly_full_below_a_tenth(monkeypatch, tmp_path):
+    disk = SimpleNamespace(total=10_000 * MIB, free=1001 * MIB)
+    monkeypatch.setattr(free_space.shutil, "disk_usage", lambda folder: disk)
+    assert not free_space.shortage([tmp_path])
+    disk.free = 999 * MIB
+    assert "999 MiB are free" in free_space.shortage([tmp_path])
 
 
 @pytest.mark.parametrize(("number", "full"), [(errno.EDQUOT, True), (errno.EIO, False)])

@@ -3,36 +3,30 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
 
 import pytest
 
 from raftdjango.node.errors import StartRefused
-from tests.node.nodes import Cluster, make_table
-from tests.node.test_compaction import Notes, assert_equal
+from tests.node.notes import form_with_notes
+from tests.simulated_nodes.cluster import Cluster
 
 
 @pytest.fixture
-def notes() -> Iterator[Notes]:
+def notes():
     with Cluster(1) as cluster:
-        cluster.start()
-        cluster.leader()
-        cluster.version = make_table(cluster.client("n1"))
-        notes = Notes(cluster, "n1")
+        notes = form_with_notes(cluster)
         notes.write(3)
         cluster.stop("n1")
         shutil.copy(cluster.database("n1"), cluster.folder / "backup")
         cluster.start()
-        cluster.leader()
         notes.write(3)
         cluster.stop("n1")
         yield notes
 
 
-def test_it_is_refused_with_all_ways_on(notes: Notes) -> None:
+def test_it_is_refused_with_all_ways_on(notes):
     cluster = notes.cluster
-    for path in cluster.folder.glob("n1.db*"):
-        path.unlink()
+    cluster.lose_database("n1")
     shutil.copy(cluster.folder / "backup", cluster.database("n1"))
     with pytest.raises(StartRefused, match=r"older copy.*raftctl restore FILE") as refused:
         cluster.start()
@@ -40,22 +34,17 @@ def test_it_is_refused_with_all_ways_on(notes: Notes) -> None:
     # Without the file the log makes it anew, whatever was noted.
     cluster.database("n1").unlink()
     cluster.start()
-    cluster.leader()
-    assert_equal(cluster, notes)
+    notes.assert_everywhere()
     cluster.stop("n1")
     shutil.copy(cluster.folder / "backup", cluster.database("n1"))
     (cluster.folder / marker).unlink()
     cluster.start()
-    cluster.leader()
-    assert_equal(cluster, notes)
+    notes.assert_everywhere()
 
 
-def test_a_crash_behind_it_is_no_matter(notes: Notes) -> None:
-    cluster = notes.cluster
-    cluster.start()
-    cluster.leader()
+def test_a_crash_behind_it_is_no_matter(notes):
+    notes.cluster.start()
     notes.write(3)
-    cluster.crash("n1")
-    cluster.start()
-    cluster.leader()
-    assert_equal(cluster, notes)
+    notes.cluster.kill()
+    notes.cluster.start()
+    notes.assert_everywhere()

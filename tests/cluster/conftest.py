@@ -10,6 +10,7 @@ import pytest
 
 from tests.cluster.sites import Site
 from tests.harness import Cluster, releases
+from tests.waiting import wait_until
 
 _cases = itertools.count(1)
 
@@ -38,9 +39,12 @@ def cluster(bare_cluster: Cluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three running nodes for all tests of a module, which have to leave them healthy."""
-    with Cluster(tmp_path_factory.mktemp("running"), COMMIT_TIMEOUT_S=30) as cluster:
+def running(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Cluster]:
+    """Three nodes with a module's `SETTINGS` for all its tests, which have to leave them healthy."""
+    settings = {"COMMIT_TIMEOUT_S": 30} | getattr(request.module, "SETTINGS", {})
+    with Cluster(tmp_path_factory.mktemp("running"), **settings) as cluster:
         cluster.start_and_migrate()
         yield cluster
         cluster.assert_quiet_logs()
@@ -98,6 +102,7 @@ def traffic(site: Site, case: str) -> Iterator[None]:
     """A process on the leader's machine creates ten rows a second, and none of them fails."""
     stop = site.folder / f"{case} stops"
     writer = site.worker(2, number=-1).begin("traffic", str(stop), f"{case} traffic")
+    wait_until(lambda: site.worker(0).call("items", f"{case} traffic"), "the first row of traffic")
     yield
     stop.touch()
     written = writer.result()

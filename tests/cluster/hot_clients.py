@@ -12,9 +12,13 @@ from typing import Any
 from django.db import connections, transaction
 from django.db.models import F
 
+from raftdjango.backends.sqlite3 import modes
+from raftdjango.conf import Settings
 from tests.cluster.project.models import Account, Item, Tag
 
 SLOW_S = 0.3
+yields_as_by_default = modes.choose(modes.Mode(idle_s=Settings.lock_yield_ms / 1000), None)
+"""The slow blocks yield the write lock, also where the settings let the others keep it."""
 
 
 def hot_name(rng: random.Random, rows: int) -> str:
@@ -41,6 +45,7 @@ def update_in_block(name: str) -> None:
         Account.objects.filter(name=name).update(balance=F("balance") + 1)
 
 
+@yields_as_by_default
 def slow_block(name: str) -> None:
     with transaction.atomic():
         account = Account.objects.select_for_update().get(name=name)
@@ -49,6 +54,7 @@ def slow_block(name: str) -> None:
         account.save()
 
 
+@yields_as_by_default
 def slow_after_write(name: str) -> None:
     with transaction.atomic():
         Account.objects.filter(name=name).update(balance=F("balance") + 1)

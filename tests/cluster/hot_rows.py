@@ -94,10 +94,11 @@ def run(
     seed: int,
     rows: int = 10,
     kill_every_s: float | None = None,
+    **settings: Any,
 ) -> Report:
     """Have clients at it on a new cluster; its databases are equal in the end."""
     with Cluster(
-        folder, COMMIT_TIMEOUT_S=30, django_settings="tests.cluster.project.ordinary"
+        folder, COMMIT_TIMEOUT_S=30, django_settings="tests.cluster.project.ordinary", **settings
     ) as cluster:
         report = Report()
         cluster.start_and_migrate()

@@ -15,6 +15,7 @@ from raftdjango.consistency import last_write
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import atomic_retry
 from tests.cluster.project.models import Item
+from tests.waiting import TIMEOUT_S
 
 SEQUENCE = "project_item"
 INSERT = "INSERT INTO project_item (name, value) VALUES (%s, 0)"
@@ -52,7 +53,7 @@ def behind(key: int) -> list[tuple[int, str]]:
 def follow(key: int, count: int) -> int:
     """Ask for what is new again and again, until so many rows were seen or nothing comes any more."""
     seen, quiet_since = 0, time.monotonic()
-    while seen < count and time.monotonic() < quiet_since + 5:
+    while seen < count and time.monotonic() < quiet_since + TIMEOUT_S / 2:
         if rows := behind(key):
             seen, key, quiet_since = seen + len(rows), rows[-1][0], time.monotonic()
     return seen

@@ -94,8 +94,18 @@ class Site:
 
     def look(self, script: str, *arguments: Any) -> Any:
         """Run a script on a machine that has caught up with the others."""
-        self.worker(0).call("catch_up")
-        return self.worker(0).call(script, *arguments)
+        worker = self.worker(0)
+        worker.call("catch_up")
+        return worker.call(script, *arguments)
+
+    def await_writers(self, count: int) -> None:
+        """Wait until so many transactions and writes hold locks or wait for them at the leader."""
+
+        def writers() -> int:
+            turns = self.cluster.await_status(self.cluster.leader())["turns"]
+            return turns["waiting"] + turns["held"]
+
+        wait_until(lambda: writers() >= count, f"{count} writers at the leader")
 
     def dismiss_workers(self) -> None:
         self._workers.clear()

@@ -13,7 +13,7 @@ import requests
 from raftdjango.ops import lock_advice
 from raftdjango.ops.activity import Activity, activity_of
 from tests.cluster.sites import NEVER_S, Site
-from tests.harness import WorkerError
+from tests.harness import STEADY, WorkerError
 from tests.harness.prometheus import FOLDER, promtool, samples
 from tests.waiting import TIMEOUT_S, wait_until
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 TOKEN = "the-token-of-the-tests-prometheus"
-SETTINGS = {"MONITORING_TOKEN": TOKEN}
+SETTINGS = STEADY | {"MONITORING_TOKEN": TOKEN}
 RELEASED = """
     term commit_index applied_index last_index log_first_index log_bytes log_disk_bytes is_leader
     has_leader ready disk_low differs turns_waiting turns_held turns_rows turns_longest_s
@@ -82,15 +82,15 @@ def test_every_machine_names_the_holder_and_the_waiter(site: Site, case: str) ->
             and {view, program} <= each.callers.keys()
             and each.callers[view].holds
             and each.callers[program].longest_s > 0.5
+            and each.callers[view].waited_s > 0.5
+            and any((point.wait_longest_us or 0) > 500_000 for point in each.points)
+            and any(point.writes for point in each.points)
         ),
     )
-    assert seen.callers[view].waited_s > 0.5
     assert lock_advice.IDLE in lock_advice.advise(program, seen.callers[program], 60)
     assert case not in json.dumps(facts(site, first))
     assert metric(site, second, commits) == before[0] + 1
     assert metric(site, second, waits) > before[1]
-    assert max(each.wait_longest_us or 0 for each in seen.points) > 500_000
-    assert sum(each.writes for each in seen.points) > 0
 
 
 def test_a_lost_lock_and_a_conflict_are_counted(site: Site, case: str) -> None:
@@ -102,14 +102,14 @@ def test_a_lost_lock_and_a_conflict_are_counted(site: Site, case: str) -> None:
     for script, *arguments in (("create_item", case), ("leave",)):
         with pytest.raises(WorkerError, match="TransactionConflict"):
             holder.call(script, *arguments)
-    assert metric(site, site.name(0), "conflicts_total", ',cause="no_mode"') == 1
-    assert metric(site, site.name(0), "locks_lost_total", ',cause="idle"') >= 1
-    assert metric(site, site.name(1), "conflicts_total", ',cause="no_mode"') == 0
     seen_everywhere(
         site,
         "the conflict",
         lambda each: any(tally.events["conflict_no_mode"] for tally in each.callers.values()),
     )
+    assert metric(site, site.name(0), "conflicts_total", ',cause="no_mode"') == 1
+    assert metric(site, site.name(0), "locks_lost_total", ',cause="idle"') >= 1
+    assert metric(site, site.name(1), "conflicts_total", ',cause="no_mode"') == 0
 
 
 def test_every_metric_of_the_releases_the_rules_and_the_dashboard_exists(site: Site) -> None:
@@ -142,6 +142,7 @@ def test_a_dead_leader_stays_in_the_metrics_and_in_the_figures(site: Site, case:
     view = "view GET /count/<str:name>"
     assert site.worker(2).call("get_count", case, 0) == 200
     seen_everywhere(site, "the leader's view", lambda each: view in each.callers)
+    cluster.settle()
     dead = f',member="{leader}"'
     series = {name: set(samples(scrape(site, name))) for name in others}
     elections = {name: metric(site, name, "elections_total") for name in others}
@@ -174,3 +175,4 @@ def test_a_dead_leader_stays_in_the_metrics_and_in_the_figures(site: Site, case:
     finally:
         cluster.start(leader)
     seen_everywhere(site, "the restarted node's past", lambda each: view in each.callers)
+    cluster.settle()

@@ -91,6 +91,7 @@ def test_a_reused_connection_follows_the_schema(shared: Cluster, worker: Worker)
         worker.call("request_sql", f"INSERT INTO grows VALUES ({key})")
     other.call("request_sql", "ALTER TABLE grows ADD COLUMN word")
     assert worker.call("request_sql", "INSERT INTO grows VALUES (3, 'new')")[0]
+    shared.assert_equal()
     assert other.call("request_sql", "SELECT * FROM grows")[1] == [[1, None], [2, None], [3, "new"]]
 
 

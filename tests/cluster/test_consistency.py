@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import Cluster, WorkerError, dump
+from tests.harness import STEADY, Cluster, WorkerError
 from tests.waiting import wait_until
+
+SETTINGS = STEADY
 
 
 @pytest.fixture
@@ -31,19 +33,12 @@ def test_a_linearizable_read_on_any_node_shows_what_another_has_written(cluster:
 def test_reads_cost_no_entries(cluster: Cluster) -> None:
     workers = [cluster.worker(name) for name in cluster.names]
     workers[0].call("write_value", "counted", 1)
-    leader = cluster.leader()
-
-    def formed() -> bool:
-        """What is left of the forming is written: the data directory of each member."""
-        members = dump(cluster.database(leader))["raftdjango_member"]
-        return len([row for row in members if row[-1]]) == len(cluster.names)
-
-    wait_until(formed, "the last entries of the forming")
-    before = cluster.status(leader)["last_index"]
+    leader = cluster.settle()
+    before = cluster.await_status(leader)["last_index"]
     for worker in workers:
         for _ in range(20):
             assert worker.call("read_value", "counted", "linearizable") == 1
-    assert cluster.status(leader)["last_index"] == before
+    assert cluster.await_status(leader)["last_index"] == before
 
 
 def test_a_node_without_a_majority_says_so_and_reads_what_it_has(cluster: Cluster) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from tests.harness import Cluster
+from tests.harness import STEADY, Cluster
 from tests.waiting import wait_until
 
 
@@ -109,6 +109,7 @@ def test_transfers_keep_the_sum(shared: Cluster, tmp_path: Path) -> None:
     for seed, worker in enumerate(workers):
         worker.begin("transfer_until", str(stop), names, seed)
     reader = shared.worker("n2")
+    wait_until(lambda: reader.call("balances", "account-") != [100] * 4, "the first transfer")
     for _ in range(100):
         assert sum(reader.call("balances", "account-")) == 400
     stop.touch()
@@ -121,9 +122,9 @@ def test_a_large_block_disturbs_neither_writers_nor_the_leader(
     bare_cluster: Cluster, tmp_path: Path
 ) -> None:
     rows, cluster = 20_000, bare_cluster
-    cluster.settings["COMMIT_TIMEOUT_S"] = 60  # others wait for its turn on a busy machine, too
+    cluster.settings |= STEADY | {"COMMIT_TIMEOUT_S": 60}  # Others wait for the large block.
     cluster.start_and_migrate()
-    term = cluster.status("n1")["term"]
+    term = cluster.await_status("n1")["term"]
     stop = tmp_path / "stop"
     small = cluster.worker("n1").begin("write_until", str(stop), "small")
     cluster.worker("n2").call("bulk", "large", rows, 80)
@@ -132,5 +133,5 @@ def test_a_large_block_disturbs_neither_writers_nor_the_leader(
     assert written["failed"] == []
     cluster.assert_equal()
     assert cluster.worker("n3").call("count_items") == rows + len(written["acknowledged"])
-    assert cluster.status("n1")["term"] == term
+    assert cluster.await_status("n1")["term"] == term
     cluster.assert_quiet_logs()

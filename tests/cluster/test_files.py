@@ -54,6 +54,11 @@ def stock_django(database: Path, script: str) -> str:
     return done.stdout
 
 
+def raftctl(cluster: Cluster, name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run a verb that may fail, but not because a busy raftnode needs more than three seconds."""
+    return cluster.manage(name, "raftctl", *arguments, "--timeout=60")
+
+
 @pytest.fixture(scope="module")
 def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """The way that the messages lead: from a project's file in its place to three nodes that have it."""
@@ -72,7 +77,7 @@ def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         file.rename(before)
         cluster.start()
         cluster.leader()
-        done = cluster.manage("n1", "raftctl", "adopt", str(before))
+        done = raftctl(cluster, "n1", "adopt", str(before))
         assert done.returncode == 0, done.stderr
         assert cluster.manage("n2", "migrate").returncode == 0
         yield cluster
@@ -81,6 +86,7 @@ def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(adopted: Cluster) -> Iterator[Cluster]:
+    adopted.settle()
     yield adopted
     adopted.dismiss_workers()
     adopted.assert_equal()
@@ -101,7 +107,7 @@ def test_a_backup_is_made_beside_writers_and_opens_with_stock_django(
     key, count = writer.call("create_item", "the first"), writer.call("count_items")
     stop, backup = tmp_path / "stop", tmp_path / "backup.sqlite3"
     writer.begin("write_until", str(stop), "meanwhile")
-    done = cluster.manage(follower, "raftctl", "backup", str(backup))
+    done = raftctl(cluster, follower, "backup", str(backup))
     stop.touch()
     result = writer.result()
     assert done.returncode == 0, done.stderr
@@ -123,24 +129,24 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
     worker.call("create_item", "put-removed")
     count = worker.call("count_items")
     backup = "weekly/put.sqlite3"
-    there = ["raftctl", "backup", "--storage", "backups", backup]
-    made = cluster.manage(here, *there)
+    there = ["backup", "--storage", "backups", backup]
+    made = raftctl(cluster, here, *there)
     assert made.returncode == 0, made.stderr
     assert f"{backup}: the database as of index" in made.stdout
-    assert "there already" in cluster.manage(here, *there).stderr
+    assert "there already" in raftctl(cluster, here, *there).stderr
     worker.call("delete_item", "put-removed")
     late = worker.call("create_item", "put-later")
     cluster.stop(away)
 
-    restore = ["raftctl", "restore", "--storage", "backups", backup]
-    asked = cluster.manage(here, *restore)
+    restore = ["restore", "--storage", "backups", backup]
+    asked = raftctl(cluster, here, *restore)
     assert asked.returncode == 1
     assert "add --yes" in asked.stderr
     (line,) = [line for line in asked.stdout.splitlines() if line.startswith("project_item ")]
     assert line.split()[1:] == [str(count), str(count), "1", "1", "0"]
     assert set(worker.call("items", "put")) == {"put-kept", "put-later"}
 
-    done = cluster.manage(here, *restore, "--yes")
+    done = raftctl(cluster, here, *restore, "--yes")
     assert done.returncode == 0, done.stderr
     assert f"{away}: does not answer. It will take another member's copy." in done.stdout
     # The same connections go on.
@@ -165,7 +171,7 @@ def test_of_what_writers_do_meanwhile_all_before_it_goes_and_all_behind_it_stays
     """A node is killed amid that."""
     here, killed = cluster.followers()
     backup, stop = str(tmp_path / "backup"), tmp_path / "stop"
-    assert cluster.manage(here, "raftctl", "backup", backup).returncode == 0
+    assert raftctl(cluster, here, "backup", backup).returncode == 0
     writers = {name: cluster.worker(name) for name in cluster.names}
     for name, writer in writers.items():
         writer.begin("write_until", str(stop), f"amid-{name}")
@@ -177,7 +183,7 @@ def test_of_what_writers_do_meanwhile_all_before_it_goes_and_all_behind_it_stays
 
     wait_until(all_write, "rows of all")
     with ThreadPoolExecutor() as pool:
-        restored = pool.submit(cluster.manage, here, "raftctl", "restore", backup, "--yes")
+        restored = pool.submit(raftctl, cluster, here, "restore", backup, "--yes")
         wait_until(lambda: list(cluster.data_dir(killed).glob("default/given/*")), "the file")
         cluster.kill(killed)
         cluster.start(killed)
@@ -197,7 +203,7 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
     victim, other = cluster.followers()
     worker = cluster.worker(victim)
     worker.call("create_item", "row-a", 1)
-    same = cluster.manage(other, "raftctl", "verify")
+    same = raftctl(cluster, other, "verify")
     assert same.returncode == 0, same.stderr
     assert same.stdout.count("as the others") == 3
     with closing(sqlite3.connect(cluster.database(victim))) as shell:
@@ -211,16 +217,16 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
     assert "differs from the other nodes' in project_item" in status["not_ready_reason"]
     with pytest.raises(WorkerError, match="raftctl resync"):
         worker.call("create_item", "row-c")
-    refused = cluster.manage(victim, "raftctl", "backup", str(cluster.folder / "wrong"))
+    refused = raftctl(cluster, victim, "backup", str(cluster.folder / "wrong"))
     assert "on another machine" in refused.stderr
-    told = cluster.manage(other, "raftctl", "verify")
+    told = raftctl(cluster, other, "verify")
     assert told.returncode == 1
     assert f"{victim}: differs in project_item\n" in told.stdout
-    mended = cluster.manage(victim, "raftctl", "resync", "--yes")
+    mended = raftctl(cluster, victim, "resync", "--yes")
     assert mended.returncode == 0, mended.stderr
     assert worker.call("items", "row") == {"row-a": 1, "row-b": 0}
     worker.call("create_item", "row-c")
-    assert cluster.manage(victim, "raftctl", "verify").returncode == 0
+    assert raftctl(cluster, victim, "verify").returncode == 0
     for name in cluster.names:
         assert cluster.log_of(name).count("another program") == (name == victim)
 
@@ -230,22 +236,22 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
     gone.remove(left)
     cluster.worker(left).call("create_item", "left-before")
     cluster.assert_equal()
-    running = cluster.manage(left, "raftctl", "recover", "--yes")
+    running = raftctl(cluster, left, "recover", "--yes")
     assert running.returncode == 1
     assert "the raftnode of this machine is running" in running.stderr
     cluster.dismiss_workers()
     cluster.kill(left)
-    answered = cluster.manage(left, "raftctl", "recover", "--yes")
+    answered = raftctl(cluster, left, "recover", "--yes")
     assert answered.returncode == 1
     assert "so it is not gone" in answered.stderr
     cluster.kill(*gone)
-    asked = cluster.manage(left, "raftctl", "recover")
+    asked = raftctl(cluster, left, "recover")
     assert asked.returncode == 1
     assert f"which do not answer: {', '.join(gone)}" in asked.stdout
-    assert cluster.manage(left, "raftctl", "recover", "--yes").returncode == 0
+    assert raftctl(cluster, left, "recover", "--yes").returncode == 0
     # And once more, of the database file alone.
     shutil.rmtree(cluster.data_dir(left))
-    alone = cluster.manage(left, "raftctl", "recover", "--yes")
+    alone = raftctl(cluster, left, "recover", "--yes")
     assert alone.returncode == 0, alone.stderr
     cluster.start(left)
     worker = cluster.worker(left)
@@ -259,11 +265,12 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
             ),
             f"{name} to yield",
         )
-    assert cluster.status(left)["ready"]
+    assert cluster.await_status(left)["ready"]
     cluster.kill(*gone)
     for name in gone:
         cluster.lose_disk(name)
     cluster.start(*gone)
     cluster.leader()
     cluster.worker(gone[0]).call("create_item", "left-together")
+    cluster.assert_equal()
     assert set(worker.call("items", "left")) == {"left-before", "left-alone", "left-together"}

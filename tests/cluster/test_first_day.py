@@ -9,13 +9,14 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.startup_checks import check_rights
 from tests.harness import Cluster
-from tests.waiting import TIMEOUT_S, wait_until
+from tests.waiting import TIMEOUT_S, wait_until, wait_while
 
 NOBODY = 65534
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
@@ -120,7 +121,9 @@ def test_a_write_protected_file_is_told_from_another_users(folder: Path) -> None
 
 def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: Path) -> None:
     """After a stop of all, each would wait for itself."""
-    with Cluster(tmp_path, django_settings="tests.cluster.eager.settings") as cluster:
+    with Cluster(
+        tmp_path, django_settings="tests.cluster.eager.settings", COMMIT_TIMEOUT_S=30
+    ) as cluster:
         cluster.start()  # for the first time: there is no table yet
         cluster.leader()
         cluster.django_settings = "tests.cluster.project.settings"
@@ -140,16 +143,16 @@ def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: P
 
 
 def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> None:
-    with Cluster(tmp_path, COMMIT_TIMEOUT_S=4) as cluster:
-        cluster.start()
-        cluster.leader()
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.start_and_migrate()
         worker = cluster.worker("n1")
-        worker.call("migrate")
+        with mock.patch.dict(cluster.settings, COMMIT_TIMEOUT_S=2):
+            impatient = cluster.worker("n1")
         status, _, _, cookie = worker.call("remember", "first")
         assert status == 200
         cluster.kill("n2", "n3")
         for session in (cookie, ""):  # one that is there, and a new one
-            status, retry_after, said, _ = worker.call("remember", "lost", session)
+            status, retry_after, said, _ = impatient.call("remember", "lost", session)
             assert (status, retry_after) == (503, "5")
             assert "try again in a few seconds" in said
         log = (tmp_path / "n1" / "worker.log").read_text()
@@ -171,12 +174,9 @@ def test_an_asynchronous_server_does_not_run_out_of_files(machine: Cluster) -> N
 
 
 def test_a_node_that_stopped_applying_is_seen_from_the_others(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster:
-        cluster.start()
-        cluster.leader()
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.start_and_migrate()
         worker = cluster.worker("n1")
-        worker.call("migrate")
-        cluster.await_level("n3")
         worker.call("create_item", "before")
         cluster.assert_equal()
         with closing(sqlite3.connect(cluster.database("n3"))) as connection:
@@ -184,18 +184,18 @@ def test_a_node_that_stopped_applying_is_seen_from_the_others(tmp_path: Path) ->
         worker.call("create_item", "after")
         wait_until(lambda: "has stopped applying" in cluster.log_of("n3"), "n3 to stop applying")
 
-        def reported() -> str:
-            said = cluster.manage("n1", "raftctl", "status").stdout
-            return said if "n3 is not ready: stopped applying: " in said else ""
+        def why_unreported() -> str:
+            said = cluster.raftctl("n1", "status")
+            rows = [line.endswith("not ready") for line in said.splitlines() if "http://" in line]
+            is_named = "n3 is not ready: stopped applying: " in said
+            return "" if is_named and rows == [False, False, True] else f"the status is\n{said}"
 
-        said = wait_until(reported, "the report of n3")
-        rows = [line for line in said.splitlines() if "http://" in line]
-        assert [row.endswith("not ready") for row in rows] == [False, False, True]
+        wait_while(why_unreported, "n3 to be the only node that is not ready")
 
 
 def test_a_node_is_ready_when_it_has_caught_up(tmp_path: Path) -> None:
     """Its load balancer would send users to a site without tables."""
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.start_and_migrate()
         cluster.kill("n3")
         cluster.lose_database("n3")

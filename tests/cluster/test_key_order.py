@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster.sites import SLOW_TO_YIELD
-from tests.harness import Cluster, Worker
+from tests.harness import STEADY, Cluster, Worker
 from tests.waiting import wait_until
 
 SINGLE, BLOCK = "given", "given_in_blocks"
@@ -16,9 +16,10 @@ SINGLE, BLOCK = "given", "given_in_blocks"
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes of one release for all tests here."""
-    with Cluster(tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30, **SLOW_TO_YIELD) as cluster:
+    with Cluster(
+        tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30, **STEADY, **SLOW_TO_YIELD
+    ) as cluster:
         cluster.start_and_migrate()
-        cluster.await_level("n3")
         yield cluster
         cluster.assert_equal()
         cluster.assert_quiet_logs()

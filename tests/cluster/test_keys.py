@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.harness import Cluster, Worker, WorkerError
+from tests.harness import STEADY, Cluster, Worker, WorkerError
 
+SETTINGS = STEADY
 HIGH = 10_000_000
 LARGEST = 2**63 - 1
 

@@ -11,7 +11,6 @@ import pytest
 
 from raftcore.storage.segment_folder import FIRST_SEGMENT_BYTES
 from raftcore.storage.wal import SEGMENT_BYTES
-from raftdjango.entries import LEVEL
 from tests.harness import Cluster
 from tests.waiting import TIMEOUT_S, wait_until
 
@@ -33,13 +32,11 @@ def test_the_largest_entry_holds_no_writer_up(bare_cluster: Cluster, tmp_path: P
     cluster.await_level(follower)
     stop = tmp_path / "stop"
     small = [cluster.worker(name).begin("write_until", str(stop), name) for name in (leader, other)]
-    before = cluster.status(leader)
+    before = cluster.await_status(leader)
     large.call("large_block", "large", 60, MIB, timeout_s=2 * TIMEOUT_S)
     stop.touch()
     written = [worker.result() for worker in small]
-    after = cluster.status(leader)
-    assert before
-    assert after
+    after = cluster.await_status(leader)
     assert (after["term"], after["leader"]) == (before["term"], leader)
     assert [each["failed"] for each in written] == [[], []]
     assert all(each["acknowledged"] for each in written)
@@ -59,11 +56,8 @@ def test_pieces_outlive_the_death_of_all_nodes(bare_cluster: Cluster, tmp_path: 
             ).fetchone()
 
     cluster, pause = bare_cluster, tmp_path / "pause"
-    cluster.start()
-    cluster.leader()
-    wait_until(lambda: cluster.status("n1").get("level") == LEVEL, "the newest level")
+    cluster.start_and_migrate()
     large = cluster.worker("n1")
-    large.call("migrate")
     large.begin("in_pieces", "large", 60, 100_000, str(pause))
     wait_until(pause.exists, "two pieces")
     cluster.worker("n1").call("hooks")  # Others write meanwhile.

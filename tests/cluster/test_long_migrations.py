@@ -10,7 +10,7 @@ import pytest
 import requests
 
 from tests.cluster.growing.gate import APPLIER, WORKER, Gate
-from tests.harness import Cluster, Worker, WorkerError, dump
+from tests.harness import STEADY, Cluster, Worker, WorkerError, dump
 from tests.waiting import wait_until
 
 DJANGO_SETTINGS = "tests.cluster.growing.settings"
@@ -21,7 +21,7 @@ SHORT_LEASE_MS = 1500
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     folder = tmp_path_factory.mktemp("growing")
-    with Cluster(folder, COMMIT_TIMEOUT_S=30, django_settings=DJANGO_SETTINGS) as cluster:
+    with Cluster(folder, COMMIT_TIMEOUT_S=30, django_settings=DJANGO_SETTINGS, **STEADY) as cluster:
         cluster.start()
         cluster.leader()
         for arguments in (("project", "--run-syncdb"), ("raftdjango",)):
@@ -35,6 +35,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def cluster(running: Cluster) -> Iterator[Cluster]:
     """The module's cluster at the first migration. Its databases must be equal in the end."""
     running.worker("n1").call("migrate", "0001")
+    running.settle()
     yield running
     for gate in gates(running, APPLIER) + gates(running, WORKER):
         gate.open()
@@ -190,6 +191,7 @@ def test_users_log_in_while_a_slow_migration_saves_them(cluster: Cluster) -> Non
     users = [cluster.worker(name) for name in cluster.names]
     migrating.call("migrate", "0002")
     migrating.call("create_users", 200)
+    cluster.assert_equal()
     gate.close()
     migrating.begin("migrate", "0003")
     wait_until(gate.reached.exists, "the migration half way")

@@ -12,7 +12,9 @@ import json
 import pytest
 
 from tests.cluster.sites import ROUNDS, THREE, Site
+from tests.harness import STEADY
 
+SETTINGS = STEADY
 pytestmark = pytest.mark.usefixtures("traffic")
 
 

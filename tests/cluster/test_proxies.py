@@ -32,13 +32,14 @@ def test_writes_backup_restore_and_copy(
         follower, other = cluster.followers()
         worker = cluster.worker(follower)
         assert cluster.manage(follower, "migrate", "--run-syncdb").returncode == 0
+        cluster.settle()
         worker.call("create_item", "x" * LARGE)
         backup = cluster.folder / "backup.sqlite3"
         cluster.raftctl(follower, "backup", str(backup))
         assert backup.stat().st_size > LARGE
         worker.call("create_item", "after the backup")
 
-        printed = cluster.raftctl(follower, "restore", "--yes", "--timeout", "30", str(backup))
+        printed = cluster.raftctl(follower, "restore", "--yes", str(backup))
         assert "another member's copy" not in printed
         assert worker.call("count_items") == 1
         cluster.assert_equal()

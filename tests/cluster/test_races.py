@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from tests.cluster.sites import ONE, ROUNDS, SLOW_TO_YIELD, THREE, TWO, Site
+from tests.harness import STEADY
 
-SETTINGS = SLOW_TO_YIELD
+SETTINGS = STEADY | SLOW_TO_YIELD
 pytestmark = pytest.mark.usefixtures("traffic")
 
 Race = Callable[..., list[list[Any]]]

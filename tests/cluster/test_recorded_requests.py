@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.recording_proxy import Recorder, send_again
-from tests.harness import Cluster, dump
+from tests.harness import STEADY, Cluster, dump
 
 REFUSED = {401, 409}
 
@@ -28,8 +28,7 @@ def recorders(bare_cluster: Cluster) -> Iterator[dict[str, Recorder]]:
 
 def everything(cluster: Cluster, name: str) -> Any:
     """What a node knows: its database and its place in the protocol."""
-    status = cluster.status(name)
-    assert status
+    status = cluster.await_status(name)
     facts = ("role", "term", "leader", "commit_index", "applied_index", "last_index")
     return dump(cluster.database(name)), {fact: status[fact] for fact in facts}
 
@@ -38,14 +37,13 @@ def test_recorded_connections_change_nothing(
     bare_cluster: Cluster, recorders: dict[str, Recorder]
 ) -> None:
     cluster = bare_cluster
-    cluster.start()
+    cluster.settings |= STEADY
+    cluster.start_and_migrate()
     leader = cluster.leader()
-    cluster.worker("n1").call("migrate")
-    cluster.await_level("n1")
     follower = next(name for name in cluster.names if name != leader)
     for name in cluster.names:
         cluster.worker(name).call("tour", name)
-    cluster.assert_equal()
+    cluster.settle()
     heard = {name: [*map(bytes, recorder.answered)] for name, recorder in recorders.items()}
     assert any(b"-got" in request for requests in heard.values() for request in requests)
     before = {name: everything(cluster, name) for name in cluster.names}
@@ -59,8 +57,7 @@ def test_recorded_connections_change_nothing(
 
     cluster.kill(follower)
     cluster.start(follower)
-    cluster.await_status(follower)
-    cluster.leader()
+    cluster.settle()
     for request in heard[follower]:
         assert send_again(request, recorders[follower].target) in REFUSED, request[:300]
     assert {name: everything(cluster, name) for name in cluster.names} == before

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from tests.cluster.sites import ROUNDS, SLOW_TO_YIELD, Site, machines
-from tests.harness import WorkerError
+from tests.harness import STEADY, WorkerError
 
-SETTINGS = SLOW_TO_YIELD
+SETTINGS = STEADY | SLOW_TO_YIELD
 
 
 @machines
@@ -67,7 +65,7 @@ def test_a_writer_of_a_locked_row_waits_and_holds_nobody_up(
     holder.call("enter")
     holder.call("read_for_update", case, {"skip_locked": True})
     writer.begin(action, case, key)
-    time.sleep(0.3)
+    site.await_writers(2)
     third.call("given_in_blocks", f"{case} beside them", 1)
     assert not writer.has_answered
     holder.call("set_balance", case, 7)
@@ -77,7 +75,7 @@ def test_a_writer_of_a_locked_row_waits_and_holds_nobody_up(
 
 
 def test_select_for_update_outside_of_a_block_gives_the_row(site: Site, case: str) -> None:
-    site.worker(0).call("create_account", case)
+    site.prepare("create_account", case)
     worker = site.new_worker(site.cluster.leader())
     assert worker.call("read_for_update", case) == 0, "as the first query of a process"
     assert worker.call("read_for_update", case) == 0

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import Cluster, Worker, WorkerError, dump
+from tests.harness import STEADY, Cluster, Worker, WorkerError, dump
 from tests.waiting import wait_until
 
 LAST = "0006_tidy"
@@ -22,6 +22,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         tmp_path_factory.mktemp("evolving"),
         COMMIT_TIMEOUT_S=30,
         django_settings="tests.cluster.evolving.settings",
+        **STEADY,
     ) as cluster:
         cluster.start()
         cluster.leader()
@@ -33,6 +34,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def evolving(shared: Cluster) -> Iterator[Cluster]:
     """The first migration's table with rows in it, and databases that are equal in the end."""
     shared.worker(shared.leader()).call("prepare", COUNT)
+    shared.assert_equal()
     yield shared
     shared.assert_equal()
     shared.dismiss_workers()
@@ -40,6 +42,7 @@ def evolving(shared: Cluster) -> Iterator[Cluster]:
 
 def books_of(cluster: Cluster, name: str) -> list[list[object]]:
     """As the application sees them on a node; prices became cents, every book has a shelf."""
+    cluster.assert_equal()
     found = cluster.worker(name).call("books")
     assert [book[2] for book in sorted(found)] == [n * 25 for n in range(COUNT)]
     assert {book[3] for book in found} == {"new"}
@@ -69,7 +72,6 @@ def test_all_nodes_migrate_at_once_under_load(evolving: Cluster, tmp_path: Path)
         assert writer.result()["failed"] == []
     for toucher in touchers:
         assert toucher.result()["failed"] == []
-    evolving.assert_equal()
     assert books_of(evolving, "n1") == books_of(evolving, "n3")
     unchanged = evolving.manage("n2", "makemigrations", "--check", "--dry-run")
     assert unchanged.returncode == 0, unchanged.stdout
@@ -80,6 +82,7 @@ def test_there_and_back_again_from_another_node_each_time(evolving: Cluster) -> 
     n2.call("migrate_to", LAST)
     before = schema_of(evolving, "n2")
     n3.call("migrate_to", "0001")
+    evolving.assert_equal()
     assert n2.call("rows", "SELECT count(*), sum(price) FROM evolving_book") == [
         [COUNT, sum(n / 4 for n in range(COUNT))]
     ]
@@ -98,7 +101,6 @@ def test_there_and_back_again_from_another_node_each_time(evolving: Cluster) -> 
 
 def test_what_fails_in_the_middle_leaves_every_node_as_before(evolving: Cluster) -> None:
     worker = evolving.worker("n2")
-    evolving.assert_equal()
     before = {name: dump(evolving.database(name)) for name in evolving.names}
     with pytest.raises(WorkerError, match="in the middle"):
         worker.call("migrate_and_fail")
@@ -119,7 +121,6 @@ def test_a_node_that_was_away_catches_up(evolving: Cluster) -> None:
     evolving.worker(here[0]).call("migrate_to", LAST)
     evolving.worker(here[1]).call("create_item", "written on the new schema")
     evolving.start(away)
-    evolving.assert_equal()
     books_of(evolving, away)
 
 
@@ -177,17 +178,18 @@ def test_a_node_is_killed_meanwhile(evolving: Cluster, tmp_path: Path, what: str
     stop.touch()
     assert writer.result()["failed"] == []
     evolving.start(victim)
-    evolving.assert_equal()
     books_of(evolving, victim)
 
 
 def test_the_other_commands(evolving: Cluster) -> None:
     worker: Worker = evolving.worker("n1")
     worker.call("migrate_to", LAST)
+    evolving.assert_equal()
     sql = evolving.manage("n2", "sqlmigrate", "evolving", "0002").stdout
     assert "CREATE TABLE" in sql
     assert "evolving_book" in evolving.manage("n2", "inspectdb", "evolving_book").stdout
     resets = evolving.manage("n2", "sqlsequencereset", "evolving")
     assert resets.returncode == 0, resets.stderr
     evolving.manage("n3", "flush", "--no-input")
+    evolving.assert_equal()
     assert worker.call("rows", "SELECT count(*) FROM evolving_book") == [[0]]

@@ -6,14 +6,13 @@ that no part of a request is done twice.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
-from tests.harness import Cluster, Worker
+from tests.harness import STEADY, Cluster, Worker
 from tests.waiting import wait_until
 
 
@@ -25,6 +24,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         COMMIT_TIMEOUT_S=30,
         LOCK_YIELD_MS=1000,
         django_settings="tests.cluster.several.settings",
+        **STEADY,
     ) as cluster:
         cluster.files.append("ledger.sqlite3")
         cluster.start()
@@ -32,6 +32,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.worker("n1").call("migrate_aliases", "default", "ledger")
         for name in cluster.names:
             cluster.worker(name).call("migrate_aliases", "plain")
+        cluster.settle()
         yield cluster
         cluster.assert_quiet_logs()
 
@@ -171,11 +172,7 @@ def test_the_raftnode_dies_between_the_two_and_comes_back(cluster: Cluster, tmp_
 
 
 def test_their_leaders_are_spread(cluster: Cluster) -> None:
-    def led_by() -> set[str]:
-        told = [
-            cluster.manage("n1", "raftctl", "status", "--json", "--database", alias).stdout
-            for alias in ("default", "ledger")
-        ]
-        return {json.loads(each)["leader"] for each in told}
+    def led_by() -> set[str | None]:
+        return {cluster.await_status("n1", alias)["leader"] for alias in cluster.databases}
 
-    wait_until(lambda: len(led_by()) == 2, "two leaders")
+    wait_until(lambda: len(led_by() - {None}) == 2, "two leaders")

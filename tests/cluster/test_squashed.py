@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.harness import Cluster, Worker, dump
+from tests.harness import STEADY, Cluster, Worker, dump
+from tests.waiting import wait_until
 
 SQUASH = "0001_squashed_0006_tidy"
 LAST = "0006_tidy"
@@ -19,7 +21,7 @@ RECORDED = "SELECT name FROM django_migrations WHERE app = 'evolving' ORDER BY n
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes for all tests here."""
-    with Cluster(tmp_path_factory.mktemp("squashed"), COMMIT_TIMEOUT_S=30) as cluster:
+    with Cluster(tmp_path_factory.mktemp("squashed"), COMMIT_TIMEOUT_S=30, **STEADY) as cluster:
         deploy(cluster, "settings")
         cluster.start()
         cluster.leader()
@@ -32,6 +34,7 @@ def evolving(shared: Cluster) -> Iterator[Cluster]:
     """The first migration's table with rows in it, whatever the last test has left."""
     deploy(shared, "settings")
     shared.worker("n1").call("start_over", COUNT)
+    shared.assert_equal()
     yield shared
     shared.assert_equal()
     shared.dismiss_workers()
@@ -55,8 +58,11 @@ def writers(cluster: Cluster, folder: Path) -> Iterator[None]:
     """Workers on two nodes that write meanwhile; none may fail."""
     stop = folder / "stop"
     workers = [cluster.worker(name) for name in cluster.names[:2]]
+    reader = cluster.worker("n3")
     for number, worker in enumerate(workers):
-        worker.begin("write_until", str(stop), f"writer {number} of {folder.name}")
+        prefix = f"writer {number} of {folder.name}"
+        worker.begin("write_until", str(stop), prefix)
+        wait_until(partial(reader.call, "items", prefix), f"the first row of {prefix}")
     try:
         yield
     finally:

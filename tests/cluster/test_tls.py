@@ -50,8 +50,7 @@ def test_one_machine_at_a_time_beside_earlier_releases(
 def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     cluster.start()
-    for name in cluster.names:
-        cluster.await_ready(name)
+    cluster.settle()
     folder = encryption.make_certificates(cluster)
     cluster.kill()
     change_to_tls(cluster, *cluster.names)
@@ -79,10 +78,10 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     change_to_tls(cluster, "n1", "n2")
     cluster.own_settings["n3"]["SECRET"] = "what somebody has mistyped"
     cluster.start()
-    cluster.leader("n1", "n2")
     pairs = ("n1", "n3"), ("n3", "n1")
     for name, other in pairs:
         await_said(name, other, "SECRET")
+    cluster.settle("n1", "n2")
     for name, other in pairs:
         assert f"calls {other} at " in (printed := cluster.raftctl(name, "status"))
         assert "Set the same RAFTDJANGO['SECRET']" in printed

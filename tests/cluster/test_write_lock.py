@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 import pytest
 
 from tests.cluster.sites import NEVER_S, Site, machines
-from tests.harness import Worker, WorkerError
+from tests.harness import STEADY, Worker, WorkerError
 from tests.waiting import wait_until
 
+SETTINGS = STEADY
 IDLE_S = 0.7
 """This is several times `LOCK_YIELD_MS`."""
 SHORT_S = 3
@@ -70,6 +72,7 @@ def test_an_immediate_holder_may_be_idle_until_its_timeout(site: Site, case: str
     actions = ["take_one_by_key", "take_one_bare", "take_one"]
     for waiter, action in zip(waiters, actions, strict=True):
         waiter.begin(action, case, key)
+    site.await_writers(4)
     time.sleep(IDLE_S)
     assert holder.call("balance", case) == 0
     holder.call("set_balance", case, 10)
@@ -106,6 +109,7 @@ def test_a_holder_that_yields_keeps_the_rows_that_it_locked(
     holder.call("enter")
     holder.call("read_for_update", case)
     writer.begin("take_one_by_key", case, key)
+    site.await_writers(2)
     time.sleep(IDLE_S)
     third.call("create_item", case)
     assert not writer.has_answered
@@ -121,7 +125,7 @@ def test_a_long_block_and_steady_writers_of_all_machines_get_through(site: Site,
     writers = [site.worker(machine, number=1) for machine in range(3)]
     for number, writer in enumerate(writers):
         writer.begin("write_steadily_until", str(stop), f"{case} traffic {number}")
-    site.see_traffic(case)
+        wait_until(partial(site.worker(0).call, "items", f"{case} traffic {number}"), "its rows")
     for machine in (0, 2):
         for exclusive_after in (None, 0):
             site.worker(machine).call("long_block", case, IDLE_S / 2, exclusive_after)
@@ -142,7 +146,7 @@ def test_pages_are_read_beside_a_holder(site: Site, case: str) -> None:
         assert reader.call("balance", case) == 0
         reader.call("leave")
     readers[1].begin("shown", "POST", case)
-    time.sleep(0.2)
+    site.await_writers(2)
     holder.call("leave")
     assert readers[1].result() == 7
 
@@ -161,6 +165,7 @@ def test_writers_and_named_locks_outlast_a_long_holder(site: Site, case: str) ->
     for number, single in enumerate(singles):
         single.begin("create_item", f"{case} {number}")
     block.begin("given_in_blocks", case, 1)
+    site.await_writers(4)
     time.sleep(1.5 * SHORT_S)
     assert not any(waiter.has_answered for waiter in (*singles, block))
     stop.touch()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -68,14 +68,12 @@ class Applier:
         self,
         connection: sqlite3.Connection,
         *,
-        waiting: Callable[[int], AbstractContextManager[object]] = nullcontext,
         lock_timeout_s: float = LOCK_TIMEOUT_S,
         after_write_set: Callable[[WriteSet], None] | None = None,
     ) -> None:
         """Take over a connection from `open_database()`.
 
-        `SqliteWriteLock` explains `waiting` and the timeout, and `StateMachine` explains
-        `after_write_set`.
+        `SqliteWriteLock` explains the timeout, and `StateMachine` explains `after_write_set`.
         """
         self._connection = connection
         self._cursor = connection.cursor()
@@ -88,7 +86,7 @@ class Applier:
             after_command=self._note_command,
         )
         self._file_check = DatabaseFileCheck(connection)
-        self._lock = SqliteWriteLock(self._cursor, waiting=waiting, timeout_s=lock_timeout_s)
+        self._lock = SqliteWriteLock(self._cursor, timeout_s=lock_timeout_s)
         self._checkpoints = Checkpoints(connection)
         self.gate = Gate()
         """Says which entries are rejected, and which must wait for the members' decision."""
@@ -314,7 +312,7 @@ class Applier:
             self.on_restore(entry.index, path)
             self.gate.before_commit(entry.index)
             try:
-                restoring.copy_into(self._connection, new, self._lock.waiting, self._lock.timeout_s)
+                restoring.copy_into(self._connection, new, self._lock.timeout_s)
             except (sqlite3.Error, Locked) as error:
                 if isinstance(error, Locked) or error.sqlite_errorcode == sqlite3.SQLITE_FULL:
                     self.gate.rolled_back(self._state.applied_index)

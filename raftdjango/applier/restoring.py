@@ -24,8 +24,7 @@ from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import TABLES, existing_system_tables
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
+    from collections.abc import Iterator
     from pathlib import Path
 
     from raftdjango.applier.schema_cache import SchemaCache
@@ -98,12 +97,7 @@ def lease_restored_keys(cursor: sqlite3.Cursor, schema: SchemaCache) -> None:
     sync_with_tables(cursor, schema, user_tables(cursor.connection))
 
 
-def copy_into(
-    live: sqlite3.Connection,
-    new: sqlite3.Connection,
-    waiting: Callable[[int], AbstractContextManager[object]],
-    timeout_s: float,
-) -> None:
+def copy_into(live: sqlite3.Connection, new: sqlite3.Connection, timeout_s: float) -> None:
     """Replace the content of `live` with that of `new`, durably.
 
     Raise `Locked`, and change nothing, if another process holds SQLite's write lock too long.
@@ -119,7 +113,6 @@ def copy_into(
 
     live.execute("PRAGMA synchronous = FULL")
     try:
-        with waiting(time.monotonic_ns()):
-            new.backup(live, progress=step, sleep=POLL_S)
+        new.backup(live, progress=step, sleep=POLL_S)
     finally:
         live.execute("PRAGMA synchronous = NORMAL")

@@ -7,13 +7,8 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from typing import TYPE_CHECKING
 
 from raftdjango.applier.errors import Locked
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
 
 POLL_S = 0.001
 FAST_POLL_S = 0.000_2
@@ -24,32 +19,18 @@ FAST_POLLING_S = 0.01
 class SqliteWriteLock:
     """Begins write transactions on the applier's connection, waiting for workers if necessary."""
 
-    def __init__(
-        self,
-        cursor: sqlite3.Cursor,
-        *,
-        waiting: Callable[[int], AbstractContextManager[object]],
-        timeout_s: float,
-    ) -> None:
+    def __init__(self, cursor: sqlite3.Cursor, *, timeout_s: float) -> None:
         self._cursor = cursor
-        self.waiting = waiting
-        """Encloses each wait, and asks legacy workers to yield. It gets the wait's start in ns."""
         self.timeout_s = timeout_s
-        self._waiting_since_ns = 0
-        """The start of the current wait. A retry after `Locked` keeps it, and so the deadline."""
 
     def begin(self) -> None:
         """Begin a transaction, or raise `Locked` after the timeout."""
-        if self.try_begin():
-            return
-        self._waiting_since_ns = self._waiting_since_ns or time.monotonic_ns()
-        with self.waiting(self._waiting_since_ns):
-            began = time.monotonic()
-            while not self.try_begin():
-                waited_s = time.monotonic() - began
-                if waited_s > self.timeout_s:
-                    raise Locked("Another process holds the database's write lock.")
-                time.sleep(FAST_POLL_S if waited_s < FAST_POLLING_S else POLL_S)
+        began = time.monotonic()
+        while not self.try_begin():
+            waited_s = time.monotonic() - began
+            if waited_s > self.timeout_s:
+                raise Locked("Another process holds the database's write lock.")
+            time.sleep(FAST_POLL_S if waited_s < FAST_POLLING_S else POLL_S)
 
     def try_begin(self) -> bool:
         """Begin a transaction if the lock is free, and return whether it was."""
@@ -59,5 +40,4 @@ class SqliteWriteLock:
             if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY:
                 raise
             return False
-        self._waiting_since_ns = 0
         return True

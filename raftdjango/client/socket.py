@@ -13,10 +13,12 @@ import threading
 import time
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import OperationalError
 
+from raftdjango import __version__
 from raftdjango.client import pool
 from raftdjango.client.interface import INTERRUPTED, LockedOut, Outcome
 from raftdjango.client.local_database import local_outcome, local_state
@@ -33,6 +35,7 @@ from raftdjango.exceptions import (
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
 from raftdjango.wire import worker_pb2
 from raftdjango.wire.commit_token import CommitToken
+from raftdjango.wire.old_releases import OLD_LEVEL_MAX, OLD_NODE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -270,7 +273,7 @@ class SocketClient:
         while True:
             sent = False
             try:
-                stream = self._connected(deadline)
+                stream = self._connected(deadline, maybe_taken=maybe_taken)
                 if request is None:
                     return worker_pb2.Answer()
                 request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
@@ -329,7 +332,7 @@ class SocketClient:
                 raise UnknownOutcome(str(failure).removeprefix(NOTHING_WRITTEN)) from failure
             raise
 
-    def _connected(self, deadline: float) -> Stream:
+    def _connected(self, deadline: float, *, maybe_taken: bool) -> Stream:
         """Return the open connection, or open a new one and exchange hello and welcome on it."""
         self._reuse_pooled()
         stream = self._stream
@@ -351,11 +354,29 @@ class SocketClient:
         request.hello.group = self._group
         request.hello.database = str(self._database)
         request.hello.cluster_id = (state.cluster_id if state else None) or b""
+        request.hello.release = __version__
+        ask = partial(self._ask_at_start, stream, deadline, maybe_taken=maybe_taken)
+        answer = ask(request)
+        self.transaction_bytes_max = answer.welcome.transaction_bytes_max
+        if answer.level <= OLD_LEVEL_MAX:
+            status = ask(worker_pb2.Request(get_status=worker_pb2.GetStatus())).status
+            if "health" not in json.loads(status.json):
+                why = f"{OLD_NODE}."
+                raise (
+                    UnknownOutcome(why)
+                    if maybe_taken
+                    else ClusterUnavailable(NOTHING_WRITTEN + why)
+                )
+        return stream
+
+    def _ask_at_start(
+        self, stream: Stream, deadline: float, request: worker_pb2.Request, *, maybe_taken: bool
+    ) -> worker_pb2.Answer:
+        """Send a request without whose answer the connection is of no use."""
         answer = self._ask(stream, request, max(deadline, time.monotonic() + ANSWER_GRACE_S))
         if answer.WhichOneof("body") == "refusal":
-            raise ConnectionLost(self._handle_refusal(answer.refusal, maybe_taken=False))
-        self.transaction_bytes_max = answer.welcome.transaction_bytes_max
-        return stream
+            raise ConnectionLost(self._handle_refusal(answer.refusal, maybe_taken=maybe_taken))
+        return answer
 
     def _ask(
         self, stream: Stream, request: worker_pb2.Request, deadline: float

@@ -1,8 +1,7 @@
 """Encodes the names of locked rows, and finds out which locked rows a command writes.
 
-The leader keeps row locks without reading the database, so a lock names its row by the values that
-a write-set would contain. Workers name rows by their primary key. Legacy workers also name them by
-the columns of unique constraints.
+The leader keeps row locks without reading the database, so a lock names its row by its primary key,
+in the values that a write-set would contain.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from raftdjango.entries.errors import MalformedCommand
 from raftdjango.entries.rows import pack_row, unpack_row, unpack_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Collection, Iterable, Iterator
 
     from raftdjango.sql.values import Row
 
@@ -42,10 +41,8 @@ class LockedRow(NamedTuple):
 
     table: str
     """The name of the table, spelled as `Table.name` in write-sets."""
-    columns: tuple[str, ...]
-    """The columns of a unique constraint in its order, or () for the primary key."""
-    values: Row
-    """The storage values of those columns."""
+    key: Row
+    """The storage values of the primary key."""
 
 
 class Wanted(Enum):
@@ -58,19 +55,19 @@ class Wanted(Enum):
     """Lock only the rows that are free."""
 
 
-PackedRowName = tuple[str, tuple[str, ...], bytes]
-"""A `LockedRow` in the form that the leader compares, with its values packed by `pack_row()`."""
+PackedRowName = tuple[str, bytes]
+"""A `LockedRow` in the form that the leader compares, with its key packed by `pack_row()`."""
 
 
 def pack_row_name(row: LockedRow) -> PackedRowName:
-    """Pack the values of a row to lock."""
-    return row.table, row.columns, pack_row(row.values)
+    """Pack the key of a row to lock."""
+    return row.table, pack_row(row.key)
 
 
 def encode_locked_rows(rows: Iterable[LockedRow]) -> bytes:
-    """Encode rows as MessagePack, grouping neighbours that have the same table and columns."""
-    groups = groupby(map(pack_row_name, rows), key=itemgetter(0, 1))
-    packed: bytes = msgpack.packb([[*by, [name[2] for name in names]] for by, names in groups])
+    """Encode rows as MessagePack: `[table, [], keys]` for each run of rows of one table."""
+    groups = groupby(map(pack_row_name, rows), key=itemgetter(0))
+    packed: bytes = msgpack.packb([[table, [], [key for _, key in run]] for table, run in groups])
     return packed
 
 
@@ -78,10 +75,10 @@ def decode_locked_rows(data: bytes) -> list[PackedRowName]:
     """Decode the result of `encode_locked_rows()`, in order, or raise `MalformedCommand`."""
     names: list[PackedRowName] = []
     try:
-        for table, columns, values in msgpack.unpackb(data, use_list=False, max_map_len=0):
-            if set(map(type, (table, *columns))) != {str} or set(map(type, values)) != {bytes}:
-                raise TypeError("names are text, and rows are bytes")
-            names += [(table, columns, each) for each in values]
+        for table, reserved, keys in msgpack.unpackb(data, use_list=False, max_map_len=0):
+            if type(table) is not str or reserved != () or set(map(type, keys)) != {bytes}:
+                raise TypeError("expected a table's name, an empty list and keys as bytes")
+            names += [(table, key) for key in keys]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise MalformedCommand(
             f"These {len(data)} bytes are not a list of locked rows: {error!r}."
@@ -92,8 +89,16 @@ def decode_locked_rows(data: bytes) -> list[PackedRowName]:
 def is_write(command: bytes) -> bool:
     """Return whether a command must wait while another transaction holds the write lock.
 
-    That applies to commands that change users' rows or lease keys. Only the first bytes are read:
-    the proposal id, the expiry time if there is one, and the tag of the body.
+    That applies to commands that change users' rows or lease keys.
+    """
+    body = body_field(command)
+    return body is None or body in _WRITES
+
+
+def body_field(command: bytes) -> int | None:
+    """Return the number of the field that holds a command's body, or None if it is too short.
+
+    Only the first bytes are read: the proposal id, the expiry time if there is one, and the tag.
     """
     try:
         at = 2 + command[1]
@@ -102,70 +107,44 @@ def is_write(command: bytes) -> bool:
             while command[at] & 0x80:
                 at += 1
             at += 1
-        return command[at] >> 3 in _WRITES
+        return command[at] >> 3
     except IndexError:
-        return True
+        return None
 
 
-def written(
-    command: bytes, locked: Mapping[str, Collection[tuple[str, ...]]]
-) -> list[PackedRowName] | None:
-    """Return the names of the rows that a command writes, in the tables that have row locks.
+def written(command: bytes, locked: Collection[str]) -> list[PackedRowName] | None:
+    """Return the names of the rows that a command writes in the tables in `locked`.
 
-    `locked` maps each such table to the tuples of columns by which its rows are locked. Return None
-    if the command changes one of these tables by a condition.
-
-    The result lacks the rows that a `Statement` writes. It also lacks the new unique values in a
-    run of operations, and in an update that sets only some columns of the constraint.
+    Return None if the command changes one of these tables by a condition. The result lacks the rows
+    that a `Statement` writes. It also lacks the new keys in a run of operations, and in an update
+    that sets only some columns of the key.
     """
     try:
         write_set = pb.Command.FromString(command).write_set  # It is empty for other commands.
-        tables = [_LockedTable(table, locked.get(table.name, ())) for table in write_set.tables]
-        if not any(table.locked for table in tables):
+        tables = [table if table.name in locked else None for table in write_set.tables]
+        if not any(tables):
             return []
         names: list[PackedRowName] = []
         for operation in write_set.operations:
-            if operation.kind != STATEMENT and (table := tables[operation.table]).locked:
+            if operation.kind != STATEMENT and (table := tables[operation.table]):
                 if operation.kind == CHANGE_WHERE:
                     return None
-                table.add_written(operation, names)
+                names += [(table.name, key) for key in _written_keys(table, operation)]
     except (DecodeError, MalformedCommand, IndexError):
         return []  # The applier will report the malformed command.
     return names
 
 
-class _LockedTable:
-    """A table of a write-set, with the positions of the columns by which its rows are locked."""
-
-    def __init__(self, table: pb.Table, locked: Collection[tuple[str, ...]]) -> None:
-        self.name, self.width, self.key_width = table.name, len(table.columns), len(table.key)
-        self.locked: list[tuple[tuple[str, ...], list[int]]] = []
-        """Pairs of column names, which are () for the primary key, and the columns' positions."""
-        if locked:
-            at = {name: position for position, name in enumerate(table.columns)}
-            self.locked = [
-                (columns, [at[name] for name in columns] or list(table.key))
-                for columns in locked
-                if at.keys() >= set(columns)
-            ]
-
-    def add_written(self, operation: pb.Operation, names: list[PackedRowName]) -> None:
-        kind, new = operation.kind, operation.new
-        if not new and kind in READS:
-            return
-        if key := operation.key:
-            if kind in BY_KEYS or operation.rows:
-                keys = unpack_rows(key, self.key_width)
-                names.extend([(self.name, (), pack_row(each)) for each in keys])
-            else:
-                names.append((self.name, (), key))
-        if not new or operation.rows:
-            return
-        assigned = list(operation.columns) or range(self.width)
-        row: Row = ()
-        for columns, positions in self.locked:
-            if all(at in assigned for at in positions):
-                row = row or unpack_row(new, self.width)
-                names.append(
-                    (self.name, columns, pack_row([row[assigned.index(at)] for at in positions]))
-                )
+def _written_keys(table: pb.Table, operation: pb.Operation) -> Iterator[bytes]:
+    kind, key, new = operation.kind, operation.key, operation.new
+    if not new and kind in READS:
+        return
+    if key and (kind in BY_KEYS or operation.rows):
+        yield from map(pack_row, unpack_rows(key, len(table.key)))
+    elif key:
+        yield key
+    if new and not operation.rows:
+        assigned = list(operation.columns) or range(len(table.columns))
+        if all(at in assigned for at in table.key):
+            row = unpack_row(new, len(table.columns))
+            yield pack_row([row[assigned.index(at)] for at in table.key])

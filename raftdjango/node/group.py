@@ -32,7 +32,6 @@ from raftdjango.node.health.reports import MemberReports
 from raftdjango.node.health.sqlite_lock_holder import blocking_process
 from raftdjango.node.health.status import StatusReport
 from raftdjango.node.http.copy_requests import CopyRequests
-from raftdjango.node.legacy_workers import Leases
 from raftdjango.node.limits import APPLY_QUEUE_BYTES_MAX, DRAIN_S, LOG_QUEUE_BYTES_MAX
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.members.facts_exchange import FactsExchange
@@ -227,9 +226,7 @@ class Group:
             send=self._send,
             status=self.status,
         )
-        self.leadership: LeadershipTransfer = LeadershipTransfer(
-            state, self.raft_loop, self.proposals, self.locks
-        )
+        self.leadership: LeadershipTransfer = LeadershipTransfer(state, self.raft_loop, self.locks)
 
     def _build_members(self) -> None:
         opened, state = self.opened, self.state
@@ -265,7 +262,6 @@ class Group:
             membership=self.membership,
             levels=self._levels,
             send=self._send,
-            on_legacy_leader=self.leadership.take_over_from_legacy_leader,
             fetch_snapshot=self.fetch_snapshot,
         )
 
@@ -391,7 +387,6 @@ class Group:
             proposals=self.proposals,
             locks=self.locks,
             reads=self.reads,
-            leases=Leases(self.proposals, cluster_time_ms=state.cluster_time_ms),
             winners=self.applier.winners,
             status=self.status,
             activity=self.activity,

@@ -143,7 +143,7 @@ def main() -> None:
         if not is_locked(settings.data_dir / CLAIM):
             failure = run_node(lambda: OnDemandNode(settings, databases, running))
     except DataDirTaken as refusal:
-        logger.info("%s", refusal)  # A raftnode of an earlier release makes no claim.
+        logger.info("%s", refusal)  # Another raftnode has come first.
     except StartRefused as refusal:
         logger.error("%s", failure := str(refusal))
     write_report(running, Report("failed", failure=failure) if failure else Report())

@@ -295,8 +295,7 @@ class RaftNode:
             logger.warning("Group %s: %s%s.", state.name, group.roster.left_out, why)
 
     def _make_receiver(self, old: Group, index_min: int) -> SnapshotReceiver:
-        # Members of earlier releases know only `if_expected`. They would give any name away.
-        join = Join(url=self.settings.url, process=self.process_id, if_expected=True, is_empty=True)
+        join = Join(url=self.settings.url, process=self.process_id, is_empty=True)
         snapshot = SnapshotReceiver(
             self.settings,
             old.state.name,
@@ -400,6 +399,7 @@ class RaftNode:
             roster=opened.roster,
             receiver=receiver,
             turns=self._turns,
+            level=lambda: opened.applier.state.level,
         )
 
     def _fail(self, why: str) -> None:

@@ -12,7 +12,6 @@ import random
 import sqlite3
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcore import Config, Membership, RaftCore
@@ -26,7 +25,6 @@ from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import DatabaseDamaged, DatabaseIncomplete, LogLost, StartRefused
 from raftdjango.node.healing.aside import is_lost, set_database_aside
 from raftdjango.node.healing.marks import MarksFile, check_log_end, read_marks
-from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.members.table import read_members
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.startup_checks import check_state, save_stop_index
@@ -150,8 +148,7 @@ def _open_with_log(
     with ExitStack() as on_error:
         try:
             connection = on_error.enter_context(closing(open_database(database)))
-            waiting = partial(applier_waits, group_dir)
-            applier = Applier(connection, waiting=waiting, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
+            applier = Applier(connection, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
             applier.prepare()
             members = read_members(connection)
         except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 OUTAGE_ELECTIONS = 4
 """Writes wait for a leader for at least so many election timeouts."""
+OLD_WORKER_S = 60.0
+"""For how long the status tells of a refused worker, which may have ended since."""
 
 
 def outage_s(settings: Settings) -> float:
@@ -83,6 +85,13 @@ class GroupState:
     """A warning while the disk of the log or of the database is nearly full; otherwise empty."""
     disk_full: str = ""
     """A message from the first write that failed on a full disk until the group is reopened."""
+    old_worker_at: float = -math.inf
+    """When a worker of 0.1 or 0.2 was last refused."""
+
+    @property
+    def has_old_worker(self) -> bool:
+        """Whether a worker of 0.1 or 0.2 has lately tried to write."""
+        return self.now() - self.old_worker_at < OLD_WORKER_S
 
     @property
     def machine(self) -> str:

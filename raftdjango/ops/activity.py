@@ -72,7 +72,7 @@ def get_activity(alias: str) -> Activity | None:
 
 
 def activity_of(facts: Mapping[str, Any]) -> Activity | None:
-    """Read a raftnode's answer. One of an earlier release, or one that is healing, has none."""
+    """Read a raftnode's answer. That of a node that is healing has no figures."""
     if "points" not in facts:
         return None
     locking = sorted((Locking(**each) for each in facts["locking"]), key=lambda each: -each.seconds)

@@ -14,19 +14,12 @@ from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
 from raftdjango.file_permissions import RUN_AS_ONE
 from raftdjango.node.data_dir import why_it_ended
-from raftdjango.node.health.condition import (
-    LAG_ENTRIES_MAX,
-    MemberState,
-    condition_of,
-    state_by_lag,
-)
-from raftdjango.node.health.reports import silence_s, unreported
-from raftdjango.node.health.summary import summarize
 from raftdjango.node.members.versions import mixed_releases
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.replicas import replica_problem, with_cluster
 from raftdjango.systems import NEEDS_UNIX
+from raftdjango.wire.old_releases import UPGRADE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -61,7 +54,7 @@ def get_status(alias: str, *, timeout_s: float, may_start: bool = False) -> dict
 
 
 def _ask(client: NodeClient, timeout_s: float) -> dict[str, Any]:
-    status = with_health(client.status(timeout_s=timeout_s))
+    status = client.status(timeout_s=timeout_s)
     if "replica" in status:
         with suppress(ReplicationError):
             theirs = client.status(timeout_s=min(timeout_s, MEMBER_TIMEOUT_S), of_member=True)
@@ -87,7 +80,7 @@ def _why_unreachable(error: Exception) -> str:
     # The client words its errors for a write, and this request was none.
     reason = str(error).removeprefix("Nothing was written: ").rstrip(".")
     text = gettext("The raftnode of this machine gives no status: %(reason)s.") % {"reason": reason}
-    if not any(remedy in reason for remedy in (START_COMMAND, RUN_AS_ONE, NEEDS_UNIX)):
+    if not any(remedy in reason for remedy in (START_COMMAND, RUN_AS_ONE, NEEDS_UNIX, UPGRADE)):
         text += " " + gettext("Is it running?") + " " + start
     return text
 
@@ -127,32 +120,6 @@ def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> dict[str, An
         )
         % {"level": status["level"], "needed": level}
     )
-
-
-def with_health(status: dict[str, Any]) -> dict[str, Any]:
-    """Return the status with `health` and the members' states, which earlier releases leave out."""
-    if "health" in status:
-        return status
-    silent_ms = 1000 * silence_s(get_settings().election_timeout_ms / 1000)
-
-    def described(row: Mapping[str, Any]) -> dict[str, Any]:
-        heard_ms = row["last_contact_ms"]
-        if row["id"] == status["node"]:
-            lag = status["commit_index"] - status["applied_index"]
-            own = condition_of(status, is_behind=lag > LAG_ENTRIES_MAX)
-            problems = [problem._asdict() for problem in own.problems]
-            facts = unreported(own.state) | {"reason": own.reason, "problems": problems}
-        elif heard_ms is None:
-            is_leader_silent = status.get("members_told_ms") is None
-            facts = unreported(MemberState.UNKNOWN if is_leader_silent else MemberState.DOWN)
-        else:
-            is_down = heard_ms >= silent_ms
-            facts = unreported(MemberState.DOWN if is_down else state_by_lag(row["lag"]))
-        return {**facts, "heard_ms": heard_ms, **row}
-
-    members = [described(row) for row in status["members"]]
-    status = {"last_backup": None, "last_comparison": None, **status, "members": members}
-    return status | {"health": summarize(status)}
 
 
 def role_name(role: str | None) -> str:

@@ -471,7 +471,7 @@ class AuditTrail(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[AuditTrail.Event, _Mapping]]] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("url", "observer", "if_expected", "index", "versions", "level", "replaces", "process", "is_empty")
+    __slots__ = ("url", "observer", "index", "versions", "level", "replaces", "process", "is_empty")
     class VersionsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -481,7 +481,6 @@ class Join(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     URL_FIELD_NUMBER: _ClassVar[int]
     OBSERVER_FIELD_NUMBER: _ClassVar[int]
-    IF_EXPECTED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
@@ -490,14 +489,13 @@ class Join(_message.Message):
     IS_EMPTY_FIELD_NUMBER: _ClassVar[int]
     url: str
     observer: bool
-    if_expected: bool
     index: int
     versions: _containers.ScalarMap[str, str]
     level: int
     replaces: bytes
     process: str
     is_empty: bool
-    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., if_expected: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., level: _Optional[int] = ..., replaces: _Optional[bytes] = ..., process: _Optional[str] = ..., is_empty: bool = ...) -> None: ...
+    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., level: _Optional[int] = ..., replaces: _Optional[bytes] = ..., process: _Optional[str] = ..., is_empty: bool = ...) -> None: ...
 
 class Fragment(_message.Message):
     __slots__ = ("digest", "offset", "size", "data", "received")

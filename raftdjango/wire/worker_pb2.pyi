@@ -8,13 +8,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Request(_message.Message):
-    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "lease_keys", "get_status", "lock", "unlock", "keep_lock", "notes")
+    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "get_status", "lock", "unlock", "keep_lock", "notes")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     PROPOSE_FIELD_NUMBER: _ClassVar[int]
     REFRESH_FIELD_NUMBER: _ClassVar[int]
-    LEASE_KEYS_FIELD_NUMBER: _ClassVar[int]
     GET_STATUS_FIELD_NUMBER: _ClassVar[int]
     LOCK_FIELD_NUMBER: _ClassVar[int]
     UNLOCK_FIELD_NUMBER: _ClassVar[int]
@@ -25,13 +24,12 @@ class Request(_message.Message):
     hello: Hello
     propose: Propose
     refresh: Refresh
-    lease_keys: LeaseKeys
     get_status: GetStatus
     lock: LockRequest
     unlock: Unlock
     keep_lock: KeepLock
     notes: _containers.RepeatedCompositeFieldContainer[Note]
-    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., lease_keys: _Optional[_Union[LeaseKeys, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[Note, _Mapping]]] = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[Note, _Mapping]]] = ...) -> None: ...
 
 class Note(_message.Message):
     __slots__ = ("caller", "event", "idle_ms")
@@ -70,16 +68,18 @@ class Note(_message.Message):
     def __init__(self, caller: _Optional[str] = ..., event: _Optional[_Union[Note.Event, str]] = ..., idle_ms: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("version", "group", "database", "cluster_id")
+    __slots__ = ("version", "group", "database", "cluster_id", "release")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     DATABASE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     version: int
     group: str
     database: str
     cluster_id: bytes
-    def __init__(self, version: _Optional[int] = ..., group: _Optional[str] = ..., database: _Optional[str] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
+    release: str
+    def __init__(self, version: _Optional[int] = ..., group: _Optional[str] = ..., database: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Propose(_message.Message):
     __slots__ = ("proposal_id", "command", "may_send_back", "patient")
@@ -98,20 +98,6 @@ class Refresh(_message.Message):
     BY_ENTRY_FIELD_NUMBER: _ClassVar[int]
     by_entry: bool
     def __init__(self, by_entry: bool = ...) -> None: ...
-
-class LeaseKeys(_message.Message):
-    __slots__ = ("table", "count", "after", "above", "exact")
-    TABLE_FIELD_NUMBER: _ClassVar[int]
-    COUNT_FIELD_NUMBER: _ClassVar[int]
-    AFTER_FIELD_NUMBER: _ClassVar[int]
-    ABOVE_FIELD_NUMBER: _ClassVar[int]
-    EXACT_FIELD_NUMBER: _ClassVar[int]
-    table: str
-    count: int
-    after: int
-    above: int
-    exact: bool
-    def __init__(self, table: _Optional[str] = ..., count: _Optional[int] = ..., after: _Optional[int] = ..., above: _Optional[int] = ..., exact: bool = ...) -> None: ...
 
 class GetStatus(_message.Message):
     __slots__ = ("activity", "of_member")
@@ -160,13 +146,12 @@ class KeepLock(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ...) -> None: ...
 
 class Answer(_message.Message):
-    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "keys", "status", "refusal", "lock_state", "applying", "level", "time_may_lag")
+    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "status", "refusal", "lock_state", "applying", "level", "time_may_lag")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     REFRESHED_FIELD_NUMBER: _ClassVar[int]
-    KEYS_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     LOCK_STATE_FIELD_NUMBER: _ClassVar[int]
@@ -178,14 +163,13 @@ class Answer(_message.Message):
     welcome: Welcome
     outcome: Outcome
     refreshed: Refreshed
-    keys: Keys
     status: Status
     refusal: Refusal
     lock_state: LockState
     applying: Applying
     level: int
     time_may_lag: bool
-    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., keys: _Optional[_Union[Keys, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "node_id", "transaction_bytes_max")
@@ -216,20 +200,6 @@ class Refreshed(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     applied_index: int
     def __init__(self, applied_index: _Optional[int] = ...) -> None: ...
-
-class KeyRange(_message.Message):
-    __slots__ = ("first", "count")
-    FIRST_FIELD_NUMBER: _ClassVar[int]
-    COUNT_FIELD_NUMBER: _ClassVar[int]
-    first: int
-    count: int
-    def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
-
-class Keys(_message.Message):
-    __slots__ = ("range",)
-    RANGE_FIELD_NUMBER: _ClassVar[int]
-    range: KeyRange
-    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ...) -> None: ...
 
 class Status(_message.Message):
     __slots__ = ("json",)

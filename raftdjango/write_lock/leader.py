@@ -8,9 +8,6 @@ the leader sends it back, and its worker queues for the lock instead.
 
 The leader keeps locks in memory only. It ends the locks of a node that falls silent. A new leader
 learns from the nodes which locks their workers hold.
-
-A *legacy* worker is one of a release without the write lock. Its requests name no process, and it
-assumes that the holder of the write lock may change any row.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.entries import KeyLease, MalformedCommand, Wanted, decode_command, member_name
+from raftdjango.entries import MalformedCommand, Wanted, member_name
 from raftdjango.entries.locked_rows import PackedRowName, decode_locked_rows, is_write
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.placement import NotAppended
@@ -48,7 +45,6 @@ HOLD_BACK_S = 0.5
 
 This is shorter than the second after which the write's node would send it again.
 """
-LEASE_BYTES_MAX = 1024
 
 
 class KeeperHost(Protocol):
@@ -81,17 +77,12 @@ class _Requester:
     lock_request: int = 0
     """The number of the transaction's latest request for the write lock."""
     name: str = ""
-    """A description of the process that requested the write lock. Empty for a legacy worker."""
+    """A description of the process that requested the write lock."""
     limit_s: float = LIMIT_S
     was_sent_back: bool = False
     """Whether the proposal has been sent back once because it writes rows that others locked."""
     rows_at: float = 0.0
     """When the transaction was last granted row locks."""
-
-    @property
-    def is_legacy(self) -> bool:
-        """Whether the request came from a worker of a release that does not name its process."""
-        return not self.name
 
 
 class LockKeeper:
@@ -216,13 +207,9 @@ class LockKeeper:
             self._rows_without_lock_at = self._host.now()
         if self._must_defer(message):
             self._deferred[token] = sender, message
-            if (
-                self.holder
-                and self._holder_may_have_any_row
-                and (holder := self._requesters[self.holder]).name
-            ):
+            if self.holder and self._holder_may_have_any_row:
                 notice = LockMessage(token=self.holder, kind=LockMessage.WANTED, rows_are_free=True)
-                self._send(holder.node_id, notice)
+                self._send(self._requesters[self.holder].node_id, notice)
             return
         self._deferred.pop(token, None)
         requester = self._requesters.setdefault(token, _Requester(sender, self._host.now()))
@@ -285,7 +272,7 @@ class LockKeeper:
             loser and self._unreported and message.index > self._granted_index
         ):
             self._record_lock_request(requester, message)
-            loser, self._holder_may_have_any_row = self.holder, requester.is_legacy
+            loser, self._holder_may_have_any_row = self.holder, False
             self.holder, self._granted_at, self._granted_index = token, now, message.index
         if loser is not None:
             # Otherwise the loser's open SQLite transaction would block its machine's applier.
@@ -308,7 +295,7 @@ class LockKeeper:
         )
         if requester.answer is None and self.holder is not None:
             holder = self._requesters[self.holder]
-            message.holder = f"{holder.name or 'a worker'} on {member_name(holder.node_id)}"
+            message.holder = f"{holder.name} on {member_name(holder.node_id)}"
             message.held_ms = int(1000 * (self._host.now() - self._granted_at))
         self._send(requester.node_id, message)
 
@@ -322,11 +309,6 @@ class LockKeeper:
 
     def admit(self, proposal_id: bytes, command: bytes) -> NotAppended | None:
         """Return why locks keep a proposal out of the log now, or None if they do not."""
-        # A legacy holder cannot handle being sent back, and needs the key leases that its node
-        # proposes for it.
-        holder_is_legacy = self.holder is not None and not self._requesters[self.holder].name
-        if holder_is_legacy and (proposal_id == self.holder or _is_key_lease(command)):
-            return None
         if proposal_id == self.holder:
             # The holder waits for rows only once. Otherwise the workers of a task queue, which lock
             # one row after another, could starve it.
@@ -341,7 +323,7 @@ class LockKeeper:
         # The holder reserves its keys with proposals whose ids begin with its token.
         if not is_write(command) or (self.holder and proposal_id.startswith(self.holder)):
             return None
-        # Two legacy workers that both hold row locks must not wait for each other.
+        # Two transactions that both hold row locks must not wait for each other.
         passes_rows = self.rows.has_any(proposal_id)
         if (
             self.holder
@@ -407,17 +389,9 @@ class LockKeeper:
             elif token in self._requesters:
                 self._grant_rows(token, ())
         if self.holder is None and self._host.now() >= self._paused_until:
-            token = next(filter(self._may_hold, self._queue), b"")
+            token = next((each for each in self._queue if not self.rows.is_waiting(each)), b"")
             if token:
                 self._grant_lock(token)
-
-    def _may_hold(self, token: bytes) -> bool:
-        # A legacy holder may change any row, so it waits until no rows are locked. But if it holds
-        # row locks itself it does not wait, or two such workers would deadlock.
-        has_no_rivals = (
-            self._requesters[token].name or self.rows.has_any(token) or not len(self.rows)
-        )
-        return bool(has_no_rivals) and not self.rows.is_waiting(token)
 
     def _grant_rows(self, token: bytes, taken: tuple[int, ...]) -> None:
         requester = self._requesters[token]
@@ -434,7 +408,7 @@ class LockKeeper:
         rows_are_free = (
             not self.rows.others_have_any(token) and now - self._rows_without_lock_at > ROWS_LIMIT_S
         )
-        self._holder_may_have_any_row = rows_are_free or not self._requesters[token].name
+        self._holder_may_have_any_row = rows_are_free
         self._answer(
             token,
             LockMessage.GRANTED,
@@ -492,10 +466,3 @@ class LockKeeper:
         ]:
             if self._held_back.pop(proposal_id, None) is not None:
                 self._host.send_back(proposal_id)
-
-
-def _is_key_lease(command: bytes) -> bool:
-    try:
-        return len(command) < LEASE_BYTES_MAX and isinstance(decode_command(command).body, KeyLease)
-    except MalformedCommand:
-        return False

@@ -1,7 +1,7 @@
 """How long locks last, and the bounds beyond which a request for locks is refused."""
 
 LIMIT_S = 2.0
-"""How long a holder may keep others waiting if its request sets no limit, as legacy requests do."""
+"""How long a holder may keep others waiting if its request sets no limit."""
 ROWS_LIMIT_S = 8.0
 """How long a transaction's row locks last after the latest of them was granted."""
 LOCKING_MAX = 8192

@@ -32,8 +32,6 @@ APPLIER_WAIT_S = 2.0
 
 The leader does not ask for that when the waiting entries change no rows.
 """
-WELCOME_S = 3.0
-"""How long a node waits for the leader's WELCOME before it assumes a legacy leader."""
 REQUESTS_MAX = 2**31
 """Request numbers start again from zero above this, because a message has 32 bits for them."""
 NO_LEADER = "no leader is known, so most likely no majority of the nodes can be reached"
@@ -138,7 +136,7 @@ class Locks:
         self._last_leader: str | None = None
         self._leader_since = host.now()
         self._is_welcomed = False
-        """Whether the leader has sent WELCOME, which shows that its release has the write lock."""
+        """Whether the leader has confirmed with WELCOME that it knows this node's locks."""
         self._ready_sent_at = 0.0
         self._is_draining = False
         self.keeper = LockKeeper(host, self._send, election_timeout_s)
@@ -220,10 +218,7 @@ class Locks:
         if transaction.request is not None and not transaction.request.params.rows:
             self._finish(token, transaction, LockState(why="the transaction has stopped waiting"))
         transaction.lock, transaction.unlocked = None, self._last_number
-        if self._is_welcomed:
-            self._confirm(token, transaction)
-        else:
-            self.end(token)
+        self._confirm(token, transaction)
 
     def end(self, token: bytes) -> None:
         """Release all locks of a transaction that has ended or whose worker is gone."""
@@ -237,12 +232,9 @@ class Locks:
 
     def _is_wanted(self, transaction: _Transaction) -> bool:
         others_wait = self._host.now() - transaction.wanted_at < WANTED_S
-        has_legacy_leader = (
-            not self._is_welcomed and self._host.now() - self._leader_since > WELCOME_S
-        )
         # A holder that has written blocks this machine's applier, and with it all fresh reads.
         blocks_applier = transaction.heard_at - transaction.applied_at > APPLIER_WAIT_S
-        return others_wait or blocks_applier or has_legacy_leader or self._is_draining
+        return others_wait or blocks_applier or self._is_draining
 
     # -- advancing a request ---------------------------------------------------------------------
 
@@ -289,11 +281,8 @@ class Locks:
         host = self._host
         if host.leader is None:
             return False
-        if request.params.rows or not request.params.stall_timeout_ms:
+        if request.params.rows:
             return True
-        if not self._is_welcomed and host.now() - self._leader_since < WELCOME_S:
-            request.progress_at = host.now()
-            return False
         needed = max(request.after, host.commit_index - LAG_MAX)
         return host.has_caught_up and host.applied_index >= needed and not host.held_up()
 
@@ -400,6 +389,8 @@ class Locks:
         for transaction in list(self._transactions.values()):
             if (request := transaction.request) is not None:
                 request.reset()
+                if host.leader is not None:
+                    request.progress_at = host.now()
             for kept in filter(None, [*transaction.rows, transaction.lock]):
                 kept.rows_are_free = False
                 self._send_to_leader(kept)
@@ -451,8 +442,8 @@ class Locks:
             if transaction.lock is None:
                 transaction.unlocked = self._last_number
             request.reset()
-        elif not request.number or message.request not in (0, request.number):
-            pass  # The answer is for an earlier request. (The first release always sends number 0.)
+        elif not request.number or message.request != request.number:
+            pass  # The answer is for an earlier request.
         elif message.kind == LockMessage.WAITING:
             request.waiting, request.progress_at = message, now
         elif message.kind == LockMessage.REFUSED:

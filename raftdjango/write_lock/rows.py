@@ -43,11 +43,8 @@ class RowLocks:
         self._waiting: dict[bytes, _WaitingRequest] = {}
         """The waiting request of each transaction, in order of arrival."""
         self._waiters_of: dict[PackedRowName, set[bytes]] = {}
-        self._columns: dict[str, Counter[tuple[str, ...]]] = {}
-        """For each table, how many locked rows each tuple of columns identifies.
-
-        `blocking_rows` looks for the values of these columns in a write-set.
-        """
+        self._tables: Counter[str] = Counter()
+        """The number of locked rows in each table that has any."""
 
     def __len__(self) -> int:
         return len(self._holder_of)
@@ -71,14 +68,14 @@ class RowLocks:
 
     def locked_tables(self, token: bytes) -> list[str]:
         """Return the tables with locked rows, or none if only this transaction holds row locks."""
-        return list(self._columns) if self.others_have_any(token) else []
+        return list(self._tables) if self.others_have_any(token) else []
 
     def blocking_rows(self, token: bytes, command: bytes) -> list[PackedRowName] | None:
         """Return the rows that a command writes and that other transactions have locked.
 
         Return None if only the applier can tell which rows the command writes.
         """
-        places = written(command, self._columns) if self.others_have_any(token) else []
+        places = written(command, self._tables) if self.others_have_any(token) else []
         return places and [place for place in places if self._holder_of.get(place, token) != token]
 
     def ask(
@@ -143,12 +140,9 @@ class RowLocks:
             self._leave_queue(token)
         for row in self._rows_of.pop(token, ()):
             del self._holder_of[row]
-            counts = self._columns[row[0]]
-            counts[row[1]] -= 1
-            if not counts[row[1]]:
-                del counts[row[1]]
-                if not counts:
-                    del self._columns[row[0]]
+            self._tables[row[0]] -= 1
+            if not self._tables[row[0]]:
+                del self._tables[row[0]]
         for other in self._waiting.values():
             other.blocked_by.discard(token)
 
@@ -182,7 +176,7 @@ class RowLocks:
             if row not in self._holder_of:
                 self._holder_of[row] = token
                 self._rows_of.setdefault(token, set()).add(row)
-                self._columns.setdefault(row[0], Counter())[row[1]] += 1
+                self._tables[row[0]] += 1
 
     def _leave_queue(self, token: bytes) -> Sequence[PackedRowName]:
         rows = self._waiting.pop(token).rows

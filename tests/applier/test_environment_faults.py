@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -85,40 +85,15 @@ def test_a_damaged_file_is_the_environments_fault(tmp_path):
 def test_a_lock_held_by_another_process_is_waited_for(replica, tmp_path):
     node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
     other = sqlite3.connect(tmp_path / "db.sqlite3", isolation_level=None)
-    waited = []
-    since = []
-
-    @contextmanager
-    def waiting(since_ns):
-        since.append(since_ns)
-        waited.append("begin")
-        if len(waited) == 2:
-            other.execute("ROLLBACK")
-        yield
-        waited.append("end")
-
-    node.applier = Applier(node.connection, waiting=waiting, lock_timeout_s=0.01)
+    node.applier = Applier(node.connection, lock_timeout_s=0.01)
     node.applier.prepare()
     entries = node.entries([node.command(Insert(T, (1, 1)))])
     other.execute("BEGIN IMMEDIATE")
     with pytest.raises(Locked, match="write lock"):
         node.applier.apply_batch(entries)
-    assert waited == ["begin"]
+    other.execute("ROLLBACK")
     assert node.applier.apply_batch(entries)[0].verdict.kind == VerdictKind.APPLIED
-    assert waited == ["begin", "begin", "end"]
-    other.execute("BEGIN IMMEDIATE")
-    with pytest.raises(Locked):
-        node.applier.apply_batch(node.entries([node.command(Insert(T, (2, 1)))]))
-    assert since[0] == since[1], "a further try: the holder's time does not begin anew"
-    assert since[1] < since[2], "another wait, another holder"
     other.close()
-
-
-def test_no_wait_is_reported_when_the_lock_is_free(replica):
-    node = replica(SCHEMA)
-    node.applier = Applier(node.connection, waiting=lambda since_ns: pytest.fail("no need to wait"))
-    node.applier.prepare()
-    node.apply(Insert(T, (1, 1)))
 
 
 @pytest.mark.parametrize("index", [1, 3, 4])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from contextlib import closing, nullcontext
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -168,7 +168,7 @@ def test_a_restore_is_durable_before_the_file_goes(replica: Replica) -> None:
         def backup(self, live: sqlite3.Connection, **options: object) -> None:
             seen.append(live.execute("PRAGMA synchronous").fetchone())
 
-    copy_into(replica.connection, File(), lambda since: nullcontext(), 1.0)  # type: ignore[arg-type]
+    copy_into(replica.connection, File(), 1.0)  # type: ignore[arg-type]
     assert seen == [(2,)]
     assert replica.connection.execute("PRAGMA synchronous").fetchone() == (1,)
 

@@ -173,7 +173,7 @@ def test_a_schema_that_must_be_read_first_is_left_alone():
 def test_a_lock_held_by_another_process_is_not_waited_for(tmp_path):
     path = tmp_path / "db.sqlite3"
     with closing((node := known(path=path)).connection), closing(_connect(path)) as other:
-        node.applier = Applier(node.connection, waiting=lambda _: pytest.fail("waits"))
+        node.applier = Applier(node.connection, lock_timeout_s=0)
         node.applier.prepare()
         node.apply(Insert(P, (3, "c", None)))
         entries = node.entries([node.command(Insert(P, (2, "b", None)))])

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.sites import Site
-from tests.harness import Cluster, releases
+from tests.harness import Cluster
 from tests.waiting import wait_until
 
 _cases = itertools.count(1)
@@ -83,12 +83,6 @@ def site(request: pytest.FixtureRequest, running_site: Site) -> Iterator[Site]:
     if request.session.testsfailed > failed:
         running_site.dismiss_workers()  # They may still be busy, and would answer the next test.
     running_site.cluster.assert_equal()
-
-
-@pytest.fixture(scope="session")
-def former(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The sources of the release of level 1."""
-    return releases.unpack(releases.LEVEL_1, tmp_path_factory.mktemp("former"))
 
 
 @pytest.fixture

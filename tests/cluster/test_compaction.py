@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.writers import Writers, assert_there_once
-from tests.harness import ROOT, Cluster, Worker
+from tests.harness import Cluster, Worker
 from tests.waiting import TIMEOUT_S, wait_until
 
 MIB = 1024 * 1024
@@ -139,19 +139,17 @@ def test_a_lost_database_is_copied_while_others_write(cluster: Cluster, tmp_path
     assert not taken.exists()
 
 
-def test_nothing_is_forgotten_while_a_member_is_of_the_former_release(
-    bare_cluster: Cluster, former: Path
-) -> None:
+def test_nothing_is_forgotten_until_all_first_members_have_run(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
-    cluster.roots = dict.fromkeys(cluster.names, former)
-    cluster.start_and_migrate()
-    for name in ("n2", "n3"):
-        cluster.restart_with(name, ROOT)
+    cluster.start("n2", "n3")
+    cluster.worker(cluster.leader("n2", "n3")).call("migrate")
+    cluster.assert_equal("n2", "n3")
     ballast = Ballast(cluster, "n2")
     ballast.write(ENOUGH)
-    cluster.assert_equal()
+    cluster.assert_equal("n2", "n3")
     assert [cluster.await_status(name)["log_first_index"] for name in ("n2", "n3")] == [1, 1]
-    cluster.restart_with("n1", ROOT)
+    cluster.start("n1")
+    cluster.await_ready("n1")
     wait_for_compaction(cluster)
     cluster.assert_equal()
     cluster.assert_quiet_logs()

@@ -97,17 +97,3 @@ def test_strays_disturb_no_member(cluster: Cluster, tmp_path: Path) -> None:
         cluster.await_ready("n2")
         cluster.worker("n2").call("create_item", "undisturbed")
         assert members() == ["n1", "n2", "n3"]
-
-
-def test_a_node_yields_to_a_cluster_of_an_earlier_release(tmp_path: Path, former: Path) -> None:
-    with Cluster(tmp_path, 2) as cluster:
-        cluster.roots["n1"] = former
-        cluster.nodes_setting = {name: {name: url} for name, url in cluster.urls.items()}
-        cluster.start()
-        for name in cluster.names:
-            cluster.await_ready(name)
-        assert cluster.stop("n2") == 0
-        cluster.nodes_setting["n2"] = cluster.urls
-        cluster.start("n2")
-        await_reason(cluster, "n2", "there are two clusters")
-        assert cluster.status("n1")["ready"]

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-from tests.harness import Cluster, encryption, releases
+from tests.harness import Cluster, encryption
 from tests.waiting import wait_until
 
 
@@ -23,12 +21,8 @@ def await_https(cluster: Cluster, *names: str) -> None:
     wait_until(lambda: all(encrypted(n) == set(names) for n in cluster.names), "the new addresses")
 
 
-def test_one_machine_at_a_time_beside_earlier_releases(
-    bare_cluster: Cluster, tmp_path: Path
-) -> None:
-    cluster, upgraded = bare_cluster, bare_cluster.roots["n1"]
-    (tmp_path / "old").mkdir()
-    cluster.roots["n3"] = releases.unpack(releases.BEFORE_WRITE_LOCK, tmp_path / "old")
+def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
+    cluster = bare_cluster
     cluster.start()
     cluster.leader()
     assert cluster.manage("n1", "migrate", "--run-syncdb").returncode == 0
@@ -37,7 +31,7 @@ def test_one_machine_at_a_time_beside_earlier_releases(
     for number, name in enumerate(cluster.names, 1):
         # The nodes whose turn has not come have no CA_FILE, so they cannot call this one.
         change_to_tls(cluster, name)
-        cluster.restart_with(name, upgraded)
+        cluster.restart_with(name, cluster.roots[name])
         await_https(cluster, *cluster.names[:number])
         worker.call("create_item", name)
         cluster.assert_equal()

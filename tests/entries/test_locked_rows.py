@@ -35,12 +35,11 @@ from raftdjango.entries.locked_rows import (
     pack_row_name,
     written,
 )
+from raftdjango.entries.rows import pack_row
 
 SEATS = Table("seat", ("id", "room", "row", "taken"), (0,))
 PAIRS = Table("pair", ("note", "b", "a"), (2, 1))
 OTHER = Table("other", ("id", "room", "row"), (0,))
-KEY: tuple[str, ...] = ()
-PLACE = ("room", "row")
 BEFORE = b"x" * 16
 
 
@@ -49,48 +48,39 @@ def command(*operations: Operation) -> bytes:
 
 
 def seat(key: int) -> LockedRow:
-    return LockedRow("seat", (), (key,))
-
-
-def at(room: object, row: object) -> LockedRow:
-    return LockedRow("seat", PLACE, (room, row))  # type: ignore[arg-type]
+    return LockedRow("seat", (key,))
 
 
 @pytest.mark.parametrize(
     ("operation", "expected"),
     [
-        (Insert(SEATS, (7, "A", 3, 0)), [seat(7), at("A", 3)]),
+        (Insert(SEATS, (7, "A", 3, 0)), [seat(7)]),
         (Update(SEATS, (7,), BEFORE, ((3, 1),)), [seat(7)]),
-        (Update(SEATS, (7,), BEFORE, ((2, 4), (1, "B"))), [seat(7), at("B", 4)]),
-        (Update(SEATS, (7,), BEFORE, ((2, 4),)), [seat(7)]),
+        (Update(SEATS, (7,), BEFORE, ((2, 4), (1, "B"))), [seat(7)]),
         (Update(SEATS, (7,), BEFORE, ((0, 8),)), [seat(7), seat(8)]),
         (Update(SEATS, (7,), BEFORE, ()), []),
         (ValidatedRead(SEATS, (7,), BEFORE), []),
         (Delete(SEATS, (7,), BEFORE), [seat(7)]),
-        (BlindInsert(SEATS, (2, 1), (3, "A")), [at("A", 3)]),
-        (BlindInsert(SEATS, (3, 2, 1, 0), (0, 3, "A", 7)), [seat(7), at("A", 3)]),
+        (BlindInsert(SEATS, (2, 1), (3, "A")), []),
+        (BlindInsert(SEATS, (3, 2, 1, 0), (0, 3, "A", 7)), [seat(7)]),
         (BlindUpdate(SEATS, ((7,), (300,)), ((3, 1),)), [seat(7), seat(300)]),
         (BlindDelete(SEATS, ((7,), (8,))), [seat(7), seat(8)]),
         (Insert(OTHER, (7, "A", 3)), []),
     ],
 )
 def test_what_an_operation_writes(operation: Operation, expected: list[LockedRow]) -> None:
-    found = written(command(operation), {"seat": [KEY, PLACE], "absent": [KEY]})
+    found = written(command(operation), {"seat", "absent"})
     assert found is not None
     assert sorted(found) == sorted(map(pack_row_name, expected))
 
 
 def test_a_key_of_several_columns_is_in_the_keys_order() -> None:
-    found = written(command(Insert(PAIRS, ("text", "b", "a"))), {"pair": [KEY]})
-    assert found == [pack_row_name(LockedRow("pair", (), ("a", "b")))]
-
-
-def test_columns_that_the_write_set_does_not_have_are_not_found() -> None:
-    assert written(command(Insert(OTHER, (7, "A", 3))), {"other": [("gone",)]}) == []
+    found = written(command(Insert(PAIRS, ("text", "b", "a"))), {"pair"})
+    assert found == [pack_row_name(LockedRow("pair", ("a", "b")))]
 
 
 def test_only_the_applier_knows_the_rows_of_a_condition() -> None:
-    locked = {"seat": [KEY]}
+    locked = {"seat"}
     assert written(command(ChangeWhere(SEATS, (), "", ())), locked) is None
     assert written(command(ChangeWhere(OTHER, (), "", ())), locked) == []
     assert written(b"\xff\xff", locked) == []
@@ -100,16 +90,16 @@ def test_many_rows_and_rows_beside_statements_are_known() -> None:
     ddl = Statement("CREATE TABLE x (y)", (), Pins(b"\0" * 16, "2026-01-01 00:00:00.000"))
     deletes = [Delete(SEATS, (key,), BEFORE) for key in range(2000)]
     inserts = [Insert(SEATS, (key, "A", key, 0)) for key in range(2000, 4000)]
-    found = written(command(ddl, *deletes, *inserts), {"seat": [KEY]})
+    found = written(command(ddl, *deletes, *inserts), {"seat"})
     assert found is not None
     assert set(found) >= {pack_row_name(seat(key)) for key in range(2000)}
-    assert written(command(ddl), {"seat": [KEY]}) == []
+    assert written(command(ddl), {"seat"}) == []
 
 
 def test_what_is_no_write_set_writes_no_rows() -> None:
     for body in (Barrier(), KeyLease("seat", 16)):
         other = encode_command(Command(b"id", 0, body))
-        assert written(other, {"seat": [KEY]}) == []
+        assert written(other, {"seat"}) == []
 
 
 @pytest.mark.parametrize("expires_at_ms", [0, 1, 2**62])
@@ -122,8 +112,12 @@ def test_writes_are_known_by_their_first_bytes(proposal_id: bytes, expires_at_ms
     assert is_write(b"\xff\xff")
 
 
+def test_locked_rows_are_encoded_as_in_release_0_3() -> None:
+    assert encode_locked_rows([seat(7)]) == msgpack.packb([["seat", [], [pack_row((7,))]]])
+
+
 def test_locked_rows_keep_their_order() -> None:
-    locks = [seat(1), seat(2), at("A", None), seat(3), LockedRow("pair", (), ("a", b"\0", 1.5))]
+    locks = [seat(1), seat(2), LockedRow("pair", ("a", b"\0", 1.5)), seat(3)]
     assert decode_locked_rows(encode_locked_rows(locks)) == list(map(pack_row_name, locks))
 
 
@@ -134,7 +128,7 @@ def test_locked_rows_keep_their_order() -> None:
         [5],
         [["seat", []]],
         [["seat", [], [5]]],
-        [["seat", [5], [b"x"]]],
+        [["seat", ["room"], [b"x"]]],
         [[b"seat", [], [b"x"]]],
         [["seat", [], [[]]]],
         {"seat": 1},

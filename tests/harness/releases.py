@@ -10,22 +10,22 @@ import pytest
 from tests.harness.forked import ROOT
 from tests.sources import extract
 
-LEVEL_1 = "28e3a28"
-"""The release whose nodes know only level 1 of the log's format."""
-WITHOUT_STREAMS = "ba1aa090"
-"""A release whose nodes talk to each other in POST requests only."""
-BEFORE_WRITE_LOCK = "15bfbbd"
-"""A release whose workers lease keys, and lock rows, values and queries."""
+COMMITS = {"0.1": "28e3a28", "0.2": "15bfbbd", "0.3": "df9d892"}
 
 
-def unpack(commit: str, folder: Path) -> Path:
-    """Unpack the sources of a commit into `folder`, and return the folder for `Cluster.roots`."""
-    archive = folder / "sources.tar"
+def unpack(release: str, folder: Path) -> Path:
+    """Unpack the sources of a release into `folder`, and return the folder for `Cluster.roots`.
+
+    A test that calls this has the marker `history`.
+    """
+    commit, archive = COMMITS[release], folder / "sources.tar"
     made = subprocess.run(
         ["git", "archive", "-o", str(archive), commit], cwd=ROOT, capture_output=True, check=False
     )
     if made.returncode:
-        # A shallow clone lacks the commit. This is no skip, since CI fails on every skip.
-        pytest.xfail(f"needs the repository with commit {commit}: {made.stderr.decode().strip()}")
+        pytest.fail(
+            f"This test runs release {release}, and git cannot give its commit {commit}: "
+            f"{made.stderr.decode().strip()}. In a shallow clone, run: git fetch --unshallow"
+        )
     extract(archive, folder)
     return folder

@@ -192,7 +192,7 @@ def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
     """A worker's request for these notes, or without keys for the write lock."""
     if keys:
         usual: dict[str, Any] = {
-            "rows": encode_locked_rows(LockedRow("note", (), (key,)) for key in keys)
+            "rows": encode_locked_rows(LockedRow("note", (key,)) for key in keys)
         }
     else:
         usual = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdjango.entries import LEVEL, RaiseLevel
-from raftdjango.node.members.levels import REPORT_VALID_S, STRICT_WORKERS_LEVEL, WORKERS_S, Levels
+from raftdjango.node.members.levels import REPORT_VALID_S, Levels
 
 
 class Leader:
@@ -32,8 +32,8 @@ def test_only_when_all_support_it() -> None:
     assert leader.lead() == []
     leader.levels.on_report("n2", LEVEL)
     assert leader.lead() == [], "n3 has reported nothing"
-    leader.levels.on_report("n3", 0)
-    assert leader.lead() == [], "n3 is of level 1"
+    leader.levels.on_report("n3", 1)
+    assert leader.lead() == [], "n3 knows no higher level"
     leader.levels.on_report("n3", LEVEL + 5)
     assert leader.lead() == [LEVEL], "no more than this node supports itself"
     leader.level = LEVEL
@@ -46,19 +46,3 @@ def test_an_old_report_does_not_count() -> None:
     leader.time += REPORT_VALID_S
     leader.levels.on_report("n3", LEVEL)
     assert leader.lead() == []
-
-
-def test_workers_that_refuse_a_higher_level_get_time_to_be_restarted() -> None:
-    leader = Leader()
-    leader.level = STRICT_WORKERS_LEVEL
-
-    def after(seconds: float, level_of_n3: int) -> list[int]:
-        leader.time += seconds
-        leader.levels.on_report("n2", LEVEL)
-        leader.levels.on_report("n3", level_of_n3)
-        return leader.lead()
-
-    assert after(0, STRICT_WORKERS_LEVEL) == []
-    assert after(2 * WORKERS_S, LEVEL) == [], "the time counts from the last upgrade"
-    assert after(WORKERS_S - 1, LEVEL) == []
-    assert after(1, LEVEL) == [LEVEL]

@@ -52,6 +52,7 @@ class Raw:
 
     def hello(self, **changes) -> worker_pb2.Answer:
         hello = {"version": 1, "group": GROUP, "database": str(self.cluster.database("n1"))}
+        hello["release"] = "any"
         request = worker_pb2.Request(sequence=1)
         request.hello.CopyFrom(worker_pb2.Hello(**{**hello, **changes}))
         self.send(request)

@@ -8,6 +8,9 @@ from typing import Any
 from unittest import mock
 
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.node.health.condition import LAG_ENTRIES_MAX, MemberState, condition_of
+from raftdjango.node.health.reports import unreported
+from raftdjango.node.health.summary import summarize
 from raftdjango.ops import status as status_module
 
 LEADER_STATUS: dict[str, Any] = {
@@ -62,6 +65,31 @@ FOLLOWER_STATUS: dict[str, Any] = {
 }
 
 
+def with_health(status: dict[str, Any]) -> dict[str, Any]:
+    """Return the status with the members' states that fit its figures, and with their `health`."""
+    if "health" in status:
+        return status
+
+    def described(row: dict[str, Any]) -> dict[str, Any]:
+        heard_ms = row["last_contact_ms"]
+        if row["id"] == status["node"]:
+            own = condition_of(status, is_behind=False)
+            problems = [problem._asdict() for problem in own.problems]
+            facts = unreported(own.state) | {"reason": own.reason, "problems": problems}
+        elif heard_ms is None:
+            facts = unreported(MemberState.UNKNOWN)
+        elif heard_ms >= 3000:
+            facts = unreported(MemberState.DOWN)
+        else:
+            is_behind = (row["lag"] or 0) > LAG_ENTRIES_MAX
+            facts = unreported(MemberState.BEHIND if is_behind else MemberState.UP)
+        return {**facts, "heard_ms": heard_ms, **row}
+
+    members = [described(row) for row in status["members"]]
+    status = {"last_backup": None, "last_comparison": None, **status, "members": members}
+    return status | {"health": summarize(status)}
+
+
 class FakeClient:
     """A `NodeClient` that has only `status`."""
 
@@ -71,7 +99,7 @@ class FakeClient:
     def status(self, *, timeout_s: float) -> dict[str, Any]:
         if self._status is None:
             raise ClusterUnavailable("Nothing was written: no raftnode answers at /x/node.sock")
-        return self._status
+        return with_health(self._status)
 
 
 @contextmanager

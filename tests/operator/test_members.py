@@ -12,7 +12,7 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole
 from raftdjango.ops import members
-from tests.operator.fakes import LEADER_STATUS, FakeClient, raftnode_says
+from tests.operator.fakes import LEADER_STATUS, FakeClient, raftnode_says, with_health
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 
@@ -74,7 +74,7 @@ def test_a_machine_that_is_gone_is_replaced(proposed: list[Any]) -> None:
 
 def test_a_machine_that_has_just_ended_is_replaced_once_it_is_missed(proposed: list[Any]) -> None:
     statuses = [cluster(), cluster(), cluster(n3=SILENT)]
-    with mock.patch.object(FakeClient, "status", side_effect=statuses):
+    with mock.patch.object(FakeClient, "status", side_effect=map(with_health, statuses)):
         raftctl(cluster(), "replace", "n3")
     assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
 

@@ -22,8 +22,8 @@ from raftdjango.management.commands.raftctl import Command
 from raftdjango.management.formatting import format_table
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.ops import overview
-from raftdjango.ops.status import ago, with_health
-from tests.operator.fakes import FOLLOWER_STATUS, LEADER_STATUS, raftnode_says
+from raftdjango.ops.status import ago
+from tests.operator.fakes import FOLLOWER_STATUS, LEADER_STATUS, raftnode_says, with_health
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 

@@ -112,7 +112,7 @@ class Transaction:
 
     def _lock_rows(self, wanted: Wanted) -> bool:
         keys = self._rng.sample((1, 2), self._rng.randint(1, 2))
-        rows = encode_locked_rows(LockedRow("counter", (), (key,)) for key in keys)
+        rows = encode_locked_rows(LockedRow("counter", (key,)) for key in keys)
         take = LockRequest(proposal_id=self._token, rows=rows, wanted=wanted.value)
         state = self._client.lock(take, timeout_s=PATIENCE_S)
         for position, key in enumerate(keys if state.granted else ()):

@@ -24,7 +24,7 @@ from raftdjango.entries.locked_rows import PackedRowName, pack_row_name
 from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 NOTES = Table("note", ("id", "text"), (0,))
-A, B, C, D = (pack_row_name(LockedRow("note", (), (key,))) for key in range(4))
+A, B, C, D = (pack_row_name(LockedRow("note", (key,))) for key in range(4))
 GRANTED, WAITING, REFUSED = (
     (RowsResult.GRANTED, ()),
     (RowsResult.WAITING, ()),

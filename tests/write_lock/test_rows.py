@@ -159,3 +159,10 @@ def test_more_rows_than_there_is_room_for_are_not_locked(world, n2, n3, monkeypa
     monkeypatch.setattr(node, "LOCK_BYTES_MAX", 5)
     assert not n2.take(b"five", 8)
     assert (len(n2.answered), len(world.keeper), len(world.keeper.rows)) == (5, 2, 3)
+
+
+def test_two_transactions_that_have_rows_do_not_wait_for_each_others_commit(world, n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", 2)
+    n2.write(b"one", deleting(2))
+    assert world.log == [b"one"]

@@ -146,7 +146,7 @@ class SQLCompiler(compiler.SQLCompiler):
                 continue
             table_rows = [self._table_rows_of(row) for row in rows]
             # An outer join without a match has no row to lock.
-            named = (each for row in table_rows for each in row if None not in each.values)
+            named = (each for row in table_rows for each in row if None not in each.key)
             taken = transaction.lock_rows(named, wanted, cursor.answer)
             if taken == []:
                 break
@@ -172,8 +172,7 @@ class SQLCompiler(compiler.SQLCompiler):
         """Return the rows of tables from which one row of the result was joined."""
         keys = iter(row[len(row) - sum(len(table.key) for table in self._tables) :])
         return [
-            LockedRow(table.name, (), tuple(next(keys) for _ in table.key))
-            for table in self._tables
+            LockedRow(table.name, tuple(next(keys) for _ in table.key)) for table in self._tables
         ]
 
     @property
@@ -183,9 +182,7 @@ class SQLCompiler(compiler.SQLCompiler):
         )
 
     def _any_of(self, rows: list[list[LockedRow]]) -> Q:
-        return Q(
-            pk__in=[key[0] if len(key) == 1 else key for key in (row[0].values for row in rows)]
-        )
+        return Q(pk__in=[key[0] if len(key) == 1 else key for key in (row[0].key for row in rows)])
 
     def _narrow(self, condition: Q) -> None:
         self.query = self.query.clone()  # The original belongs to the queryset.

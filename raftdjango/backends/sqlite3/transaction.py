@@ -337,7 +337,7 @@ class Transaction:
         index, refused = lock.take_rows(rows, at_first, at_once=is_writing)
         if refused and wanted is Wanted.NOWAIT:
             raise OperationalError(
-                f"{row_name(refused[0].table, refused[0].values)} is taken by another transaction, and the query "
+                f"{row_name(refused[0].table, refused[0].key)} is taken by another transaction, and the query "
                 "was not to wait for it (nowait=True)."
             )
         if refused and wanted is Wanted.WAIT:

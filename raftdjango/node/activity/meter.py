@@ -27,7 +27,6 @@ CALLERS_MAX = 100
 NAME_MAX = 200
 LOCKING_MAX = 20
 """Of a longer queue, only the holder and the first to wait are named."""
-UNNAMED = "a worker of an earlier release"
 
 HOLDS, WAITS, WAITS_FOR_ROWS = (
     Activity.Locking.HOLDS,
@@ -156,7 +155,7 @@ class Meter:
                 return
             self.on_end(token)
         state = WAITS_FOR_ROWS if take.rows else WAITS
-        caller = take.caller[:NAME_MAX] or UNNAMED
+        caller = take.caller[:NAME_MAX]
         self._locking[token] = _Locking(caller, take.holder, state, self._now())
 
     def on_lock_answer(self, token: bytes, answer: LockState) -> None:
@@ -196,7 +195,7 @@ class Meter:
     def on_notes(self, notes: Iterable[Note]) -> None:
         """Count what only the worker can know."""
         for note in notes:
-            tally = self._tallies[note.caller[:NAME_MAX] or UNNAMED]
+            tally = self._tallies[note.caller[:NAME_MAX]]
             tally.idle_s += note.idle_ms / 1000
             if event := EVENTS.get(note.event):
                 tally.events[event] += 1

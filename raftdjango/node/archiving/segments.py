@@ -2,8 +2,8 @@
 
 Nodes agree on no writer. Each looks at the end of the archive: the one that wrote it goes on, and
 the others step in, one after another, when entries have waited for too long. So it does not matter
-why a writer has stopped: it may be down, cut off, of an earlier release, or unable to reach the
-storage. Committed entries are the same on every node, so two writers only make segments overlap.
+why a writer has stopped: it may be down, cut off, or unable to reach the storage. Committed entries
+are the same on every node, so two writers only make segments overlap.
 """
 
 from __future__ import annotations

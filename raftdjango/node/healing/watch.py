@@ -13,7 +13,7 @@ import asyncio
 import logging
 import sqlite3
 import threading
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from raftcore.errors import EntriesLost
@@ -210,7 +210,7 @@ class DamageWatch:
         self._opened.applier.finish_checkpoint()
         set_database_aside(self._database)
         with closing(open_database(self._database)) as new:
-            copy_into(new, self._opened.connection, nullcontext, float("inf"))
+            copy_into(new, self._opened.connection, float("inf"))
 
     # -- checking --------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 LAG_ENTRIES_MAX = 1000
-"""A member that catches up, or runs an earlier release, is behind with a larger lag than this."""
+"""A member that catches up is behind with a larger lag than this."""
 LATE_S = 5.0
 """Any member is behind while it has yet to apply an entry that was committed so long ago."""
 NO_LEADER = "no leader is known"
@@ -88,11 +88,6 @@ def condition_of(status: Mapping[str, Any], *, is_behind: bool) -> Condition:
     return Condition(state, reason, problems)
 
 
-def state_by_lag(lag: int | None) -> MemberState:
-    """Return the state of a member that answers, and of which nothing bad is known otherwise."""
-    return MemberState.BEHIND if (lag or 0) > LAG_ENTRIES_MAX else MemberState.UP
-
-
 def sentence(text: str) -> str:
     """Return the text with exactly one full stop at its end."""
     return text.rstrip(".") + "."
@@ -125,7 +120,7 @@ def _warnings(status: Mapping[str, Any]) -> Iterator[Problem]:
         )
     if (low := status.get("disk_low")) and low != reason:
         yield Problem(sentence(f"{node}: {low}"), "Free some space there.")
-    for key in ("other_cluster", "certificate_warning"):
+    for key in ("other_cluster", "old_worker", "certificate_warning"):
         if (warning := status.get(key)) and warning != reason:
             yield Problem(sentence(f"{node}: {warning}"))
     if problem := (status.get("archive") or {}).get("problem"):

@@ -1,7 +1,6 @@
 """The reports in which each member tells every other how it is, about once a second.
 
-They do not pass through the leader, so they survive elections and a lost majority. A member that
-runs an earlier release sends none, and is known only from the leader's `MemberFacts`. Reports also
+They do not pass through the leader, so they survive elections and a lost majority. They also
 carry the audit trail to members that have another one.
 """
 
@@ -18,7 +17,6 @@ from raftdjango.node.health.condition import (
     Lateness,
     MemberState,
     condition_of,
-    state_by_lag,
 )
 from raftdjango.node.health.summary import summarize
 from raftdjango.node.members.versions import corrected, differences
@@ -49,8 +47,9 @@ def silence_s(election_timeout_s: float) -> float:
 class _Peer:
     """What this node knows of another member. Times are monotonic seconds."""
 
+    reported_at: float
+    """When its last report came or, without one, when this node learned of the member."""
     report: MemberReport | None = None
-    reported_at: float = 0.0
     lag: int = 0
     """The committed entries that the member had not applied when its report came."""
     round_trip_s: float | None = None
@@ -197,10 +196,8 @@ class MemberReports:
         if self._is_down(peer, now):
             since = None if heard_at is None else round(wall_time() - (now - heard_at))
             return facts | {"state": MemberState.DOWN.value, "since": since}
-        if report is None and heard_at is not None:
-            return facts | {"state": state_by_lag(row["lag"]).value}
         # Only the leader hears it. Just after its connections have ended, that is old news.
-        is_unreached = report is not None and now - peer.reported_at >= self._silent_s
+        is_unreached = now - peer.reported_at >= self._silent_s
         return facts | {"state": MemberState.UNKNOWN.value, "is_unreached": is_unreached}
 
     def _is_down(self, peer: _Peer, now: float) -> bool:
@@ -219,7 +216,7 @@ class MemberReports:
                 row["role"] = None
 
     def _peer(self, member: str) -> _Peer:
-        return self._peers.setdefault(member, _Peer())
+        return self._peers.setdefault(member, _Peer(self._state.now()))
 
     @property
     def _commit_index(self) -> int:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.wire.old_releases import OLD_WORKER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -90,6 +91,7 @@ class StatusReport:
             "read_only": state.is_read_only,
             "differs": self.verifier.differs,
             "other_cluster": state.other_cluster,
+            "old_worker": OLD_WORKER if state.has_old_worker else "",
             "damage": state.damage,
             "healed": state.healed,
             "from_copy": state.is_from_copy,

@@ -29,6 +29,7 @@ from raftdjango.node.bootstrap.decisions import FIRST_MEMBER, JOIN_AGAIN
 from raftdjango.node.members.versions import differences
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.wire.old_releases import OLD_LEVEL_MAX, OLD_RELEASES
 from raftdjango.wire.peer_pb2 import MemberFacts
 
 if TYPE_CHECKING:
@@ -125,12 +126,12 @@ class MembershipChanges:
 
     def _why_refused(self, name: str, incarnation: bytes, request: Join) -> str:
         roster = self._roster
+        if request.level <= OLD_LEVEL_MAX:
+            return f"this machine runs {OLD_RELEASES}: install the release that the members have"
         if self._state.cluster_id and roster.is_first_member(name, incarnation):
             return f"{FIRST_MEMBER} once their RAFTDJANGO['NODES'] is {roster.described_members}"
         me = member_id(name, incarnation)
-        why = self._why_not_admitted(
-            me, request.level or MEMBERS_LEVEL, heals=bool(request.replaces)
-        )
+        why = self._why_not_admitted(me, request.level, heals=bool(request.replaces))
         if request.replaces:
             return why or self._why_no_successor(me, request.replaces)
         if why or self._is_expected(name, incarnation):
@@ -139,8 +140,6 @@ class MembershipChanges:
 
     def _why_not_unexpected(self, name: str, request: Join) -> str:
         """Return why a machine that no operator has announced cannot join, or "" if it can."""
-        if request.if_expected and not request.is_empty:
-            return f"{name} is not expected"
         # An old table of members might lack the name, or have a former address.
         if not self._state.has_caught_up or self._state.leader is None:
             return "it has no leader"

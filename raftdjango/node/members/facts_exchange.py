@@ -43,14 +43,9 @@ class FactsExchange:
         membership: MembershipChanges,
         levels: Levels,
         send: Callable[[str, MemberFacts], None],
-        on_legacy_leader: Callable[[], None],
         fetch_snapshot: Callable[[int], None],
     ) -> None:
-        """`on_legacy_leader` is called when the leader runs a release without the write lock.
-
-        `fetch_snapshot(index_min)` is called when the leader no longer has entries that this node
-        needs.
-        """
+        """`fetch_snapshot(index_min)` is called when the leader lacks entries that this node needs."""
         self._state = state
         self._raft_loop = raft_loop
         self._leader_facts = leader_facts
@@ -58,7 +53,6 @@ class FactsExchange:
         self._membership = membership
         self._levels = levels
         self._send = send
-        self._on_legacy_leader = on_legacy_leader
         self._fetch_snapshot = fetch_snapshot
         self._snapshots_needed: list[SendSnapshot] = []
 
@@ -102,8 +96,6 @@ class FactsExchange:
         state = self._state
         self._leader_facts.hear(sender, facts, monotonic_ms())
         self._compaction.hold(facts.held)
-        if facts.members and facts.term == state.term and not facts.write_lock:
-            self._on_legacy_leader()
         for member in facts.members:
             # The leader may not know yet that this node has installed a snapshot.
             is_behind = member.id == state.node_id and member.copy_from > state.applied_index

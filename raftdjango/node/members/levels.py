@@ -2,7 +2,7 @@
 
 About once a second, every node tells the leader the highest level that it supports. When all
 members have recently reported a level above the cluster's, the leader proposes an entry that raises
-it. The level never falls. A release that reports no level supports level 1.
+it. The level never falls.
 """
 
 from __future__ import annotations
@@ -22,13 +22,6 @@ logger = logging.getLogger("raftdjango.node")
 
 REPORT_VALID_S = 3.0
 """How long a node's report counts. It expires because the node may be downgraded."""
-STRICT_WORKERS_LEVEL = 7
-"""The workers of this level's release, not only its nodes, refuse a database of a higher level."""
-WORKERS_S = 300.0
-"""So long a cluster stays at that level after its last node is upgraded, for them to be restarted.
-
-A node cannot tell whether any are left, since an idle one has no connection to it.
-"""
 
 
 class Levels:
@@ -39,16 +32,10 @@ class Levels:
         self._proposals = proposals
         self._reports: dict[str, tuple[int, float]] = {}
         """By node id: the level that the node supports, and when it said so."""
-        self._upgraded_at = state.now()
-        """When this node started or, if that is later, last heard of a member's new level."""
-        self._has_logged_wait = False
 
     def on_report(self, node_id: str, level: int) -> None:
         """Note the highest level that a node supports."""
-        now = self._state.now()
-        if self._reports.get(node_id, (0,))[0] != level:
-            self._upgraded_at = now
-        self._reports[node_id] = level, now
+        self._reports[node_id] = level, self._state.now()
 
     def lead(self, others: Sequence[str]) -> None:
         """As the leader, raise the level if this node and all `others` support a higher one."""
@@ -56,17 +43,6 @@ class Levels:
         reports = [self._reports.get(node_id, (0, 0.0)) for node_id in others]
         common = min([LEVEL, *(level if now - at < REPORT_VALID_S else 0 for level, at in reports)])
         if common <= self._state.level:
-            return
-        is_strict = others and self._state.level == STRICT_WORKERS_LEVEL
-        if is_strict and now - self._upgraded_at < WORKERS_S:
-            if not self._has_logged_wait:
-                self._has_logged_wait = True
-                logger.info(
-                    "All members know level %d: the cluster is raised to it in %d minutes. "
-                    "Restart all workers of the earlier release by then",
-                    common,
-                    WORKERS_S // 60,
-                )
             return
         logger.info("All members know level %d: the cluster is raised to it", common)
         self._proposals.submit_own(RaiseLevel(common))

@@ -3,9 +3,8 @@
 `IndexReads` asks the core for a read index. The leader proves with a round of heartbeats that it
 still leads (thesis section 6.4), and nothing is written.
 
-A leader of an old release ignores that request. `BarrierReads` then proposes an empty entry and
-waits until this node has applied it. That is just as safe, since the entry follows all committed
-ones, but it costs as much as a write.
+`BarrierReads` proposes an empty entry instead, and waits until this node has applied it. That costs
+as much as a write, but also advances the cluster time in the database.
 """
 
 from __future__ import annotations
@@ -32,8 +31,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 TOO_MANY = NodeRefusal(Reason.BUSY, "too many reads wait for a read index")
-LEGACY_LEADER_S = 60.0
-"""How long barrier entries are used with a leader that ignores requests for a read index."""
 
 Refreshed = Callable[["int | NodeRefusal"], None]
 """A callback that gets the applied index when the database is fresh, or a refusal."""
@@ -77,10 +74,6 @@ class IndexReads:
         """The reads that wait for a retry."""
         self._open = False
         self._closed: NodeRefusal | None = None
-        self._last_unanswered: tuple[str | None, int] | None = None
-        """The leader and term of the last request that got no answer."""
-        self._legacy_leader: tuple[str | None, int] | None = None
-        self._legacy_until = 0.0
 
     def __len__(self) -> int:
         return len(self._asked) + len(self._parked)
@@ -114,27 +107,19 @@ class IndexReads:
 
     def on_outcomes(self, outcomes: Sequence[ReadReady | ReadRefused]) -> None:
         """Answer or park the reads that the core has finished. Reads of one round come together."""
-        unanswered = False
         for outcome in outcomes:
             waiter = self._asked.pop(outcome.read_id, None)
-            if isinstance(outcome, ReadReady):
-                self._last_unanswered = None
-                if waiter is not None:  # Otherwise its deadline has passed.
-                    _answer(waiter, max(outcome.index, self._state.applied_index))
-                continue
-            unanswered = unanswered or outcome.reason == "no answer"
             if waiter is None:
-                continue
-            if outcome.reason == "busy":
+                continue  # Its deadline has passed.
+            if isinstance(outcome, ReadReady):
+                _answer(waiter, max(outcome.index, self._state.applied_index))
+            elif outcome.reason == "busy":
                 _answer(waiter, TOO_MANY)
             else:
                 self._parked.append(waiter)
-        if unanswered:
-            self._on_unanswered()
 
     def on_leader(self) -> None:
         """Retry the parked reads after a change of leader or term."""
-        self._last_unanswered = None
         self._ask_parked()
 
     def sweep(self) -> None:
@@ -154,24 +139,10 @@ class IndexReads:
             self._ask(waiter)
 
     def _ask(self, waiter: PendingRead) -> None:
-        state = self._state
-        if not self._open or state.leader is None:
+        if not self._open or self._state.leader is None:
             self._parked.append(waiter)
-        elif self._legacy_leader == (state.leader, state.term) and self._now() < self._legacy_until:
-            self._barriers.refresh(deadline=waiter.deadline, refreshed=waiter.refreshed)
         else:
             self._asked[self._read_index()] = waiter
-
-    def _on_unanswered(self) -> None:
-        """Switch to barrier entries if the same leader leaves two requests in a row unanswered.
-
-        The first time, the leader may be dead. But then an election would come before the second
-        time, so this leader must be of a release that does not know the request.
-        """
-        asked = self._state.leader, self._state.term
-        if self._last_unanswered == asked:
-            self._legacy_leader, self._legacy_until = asked, self._now() + LEGACY_LEADER_S
-        self._last_unanswered = asked
 
     def _timeout_message(self) -> str:
         state = self._state

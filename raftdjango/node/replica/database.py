@@ -11,7 +11,7 @@ import logging
 import sqlite3
 import time
 from collections import deque
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -294,7 +294,7 @@ class ReplicaDatabase:
             logger.warning("The damaged database is kept as %s.", kept)
         source = sqlite3.connect(f"{copy.as_uri()}?immutable=1", uri=True)
         with closing(source), closing(open_database(self.path)) as target:
-            copy_into(target, source, nullcontext, LOCK_WAIT_S)
+            copy_into(target, source, LOCK_WAIT_S)
 
 
 def _log_entry(entry: FeedEntry) -> Entry:

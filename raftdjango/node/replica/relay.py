@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.node.proposals.pending import NOTICE_S
-from raftdjango.node.worker_socket.sessions import WAIT_S_MAX, check_hello
+from raftdjango.node.worker_socket.sessions import WAIT_S_MAX, check_hello, refuse_old_worker
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.wire.worker_pb2 import Answer, LockState, Refusal, Request, Unlock
 from raftdjango.write_lock.node import LAG_MAX
@@ -137,7 +137,7 @@ class RelaySession:
         self._number = number
         self.connection = connection
         self._is_greeted = self._is_of_replica = is_greeted
-        self._has_relayed = False
+        self._has_relayed = self._may_be_old = False
         self.open: dict[int, _Open] = {}
         """The open requests by their sequence numbers."""
 
@@ -149,6 +149,8 @@ class RelaySession:
             return
         if body == "hello":
             self._hello(request)
+        elif self._may_be_old and parsed.is_of_old_worker():
+            refuse_old_worker(self.connection, request.sequence)
         elif body is None or not self._is_greeted:
             self.connection.malformed(request.sequence, "expected a hello first, then requests")
         elif body == "get_status" and not (wanted.activity or wanted.of_member):
@@ -173,7 +175,7 @@ class RelaySession:
         # A copy may have brought another cluster's id into the file just now.
         cluster_id = b"" if state.needs_copy else state.applied.cluster_id or b""
         if check_hello(self.connection, request, state.name, relay.database, cluster_id):
-            self._is_greeted = True
+            self._is_greeted, self._may_be_old = True, not request.hello.release
             answer = Answer()
             answer.welcome.cluster_id, answer.welcome.node_id = cluster_id, state.machine
             answer.welcome.transaction_bytes_max = relay.command_bytes_max

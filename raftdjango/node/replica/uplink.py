@@ -14,6 +14,7 @@ from raftdjango.node.transport.calls import (
     open_stream,
 )
 from raftdjango.node.transport.signing import PeerIdentity, SignatureRefused, frame_keys
+from raftdjango.wire.old_releases import OLD_RELEASES, UPGRADE
 from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.replica_pb2 import Frame
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from raftdjango.node.transport.signing import Signer
 
 ADVICE = {
-    "http_404": "If it runs an earlier release of raftdjango, upgrade it",
+    "http_404": f"If it runs {OLD_RELEASES}: {UPGRADE}",
     NO_STREAM: "A replica needs a proxy that passes it on",
 }
 

@@ -19,7 +19,6 @@ import threading
 import time
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
 import requests
@@ -42,18 +41,19 @@ from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.healing.aside import is_lost, set_database_aside
 from raftdjango.node.health.free_space import is_full, shortage
-from raftdjango.node.legacy_workers import applier_waits
 from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.raft.applier_runner import apply_log
 from raftdjango.node.startup import open_log
 from raftdjango.node.startup_checks import forget_stop_index
 from raftdjango.node.stuck.decision import rejections_in
 from raftdjango.node.transport.calls import CallRefused, Peer, PostClient, describe_failure
+from raftdjango.node.transport.inquiries import ask_for_facts
 from raftdjango.node.transport.signing import SignatureRefused, Signer
-from raftdjango.node.transport.transport import copy_path, members_path
+from raftdjango.node.transport.transport import copy_path, members_path, messages_path
 from raftdjango.node.verify.divergence_marker import mark_replaced
 from raftdjango.sql.integrity import may_be_damage
-from raftdjango.wire.peer_pb2 import Batch, CopyPart
+from raftdjango.wire.old_releases import OLD_PEER
+from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -77,9 +77,6 @@ LOCK_WAIT_S = 2.0
 """How long to wait for SQLite's write lock, in addition to the time that workers have to yield."""
 PEER_TIMEOUT_S = 15.0
 """After this long without a piece, the next peer is asked. A frozen peer takes long to fail."""
-EARLIER_RELEASE = (
-    "its release lets a machine in only after manage.py raftctl add or replace, or with --join"
-)
 
 
 class UnusableSnapshot(Exception):
@@ -151,8 +148,8 @@ class SnapshotReceiver:
     def fetch(self) -> bool:
         """Ask the peers in turn until a snapshot is downloaded.
 
-        Return False after `stop`, if this node need not join, or if it joins only if expected and no
-        peer admits it.
+        Return False after `stop`, if this node need not join, or if it was started without
+        `--join` and no peer admits it.
         """
         self._log_beginning()
         logged: dict[Peer, str] = {}
@@ -172,7 +169,7 @@ class SnapshotReceiver:
                     self._refusals[peer] = str(error).rstrip(".")
                     if self.is_first_member:
                         return False
-                    if self._join is not None and self._join.if_expected:
+                    if self._join is not None and self._join.is_empty:
                         continue
                     if logged.get(peer) != str(error):
                         logged[peer] = str(error)
@@ -182,7 +179,7 @@ class SnapshotReceiver:
                         )
                     continue
                 return self._meta is not None
-            if self._join is not None and self._join.if_expected:
+            if self._join is not None and self._join.is_empty:
                 break
         return False
 
@@ -194,7 +191,7 @@ class SnapshotReceiver:
                 self._database,
                 self._index_min,
             )
-        elif not self._join.if_expected and not self._join.replaces:
+        elif not self._join.is_empty and not self._join.replaces:
             logger.info(
                 "Asking %s to let this machine join their cluster. Where there is none yet, "
                 "start its first nodes without --join.",
@@ -257,7 +254,7 @@ class SnapshotReceiver:
         with closing(source), closing(open_database(self._database)) as target:
             # The copy must be durable, since the log lacks these entries. A peer could send them
             # again only as the leader, and may need this node's vote to become that.
-            copy_into(target, source, partial(applier_waits, self._group_dir), self._lock_wait_s)
+            copy_into(target, source, self._lock_wait_s)
 
     def _catch_up(self, log: WriteAheadLog, last: int) -> bool:
         """Apply to the snapshot the entries that this node has applied during the download.
@@ -355,18 +352,20 @@ class SnapshotReceiver:
         """Ask this peer to admit this machine, and save the id of its cluster."""
         join.versions.update(versions())
         join.level = LEVEL
-        path = members_path(self.identity.group)
-        asked = Peer(peer.node_id, [peer.url], path, ca_file=peer.ca_file)
+        group = self.identity.group
+        asked = Peer(peer.node_id, [peer.url], members_path(group), ca_file=peer.ca_file)
+        greeted = Peer(peer.node_id, [peer.url], messages_path(group), ca_file=peer.ca_file)
         caller = PostClient(RESPONSE_TIMEOUT_S, asked, self._signer)
         try:
+            # A member of an old release would give this machine any name that it asks for.
+            if ask_for_facts(greeted, self._signer, self._sender, ClusterFacts()) is None:
+                raise UnusableSnapshot(OLD_PEER)
             reply = caller.post(Batch(join=join).SerializeToString(), self._sender)
         except requests.RequestException as error:
             raise ConnectionError(describe_failure(error)[1]) from error
         except CallRefused as refusal:
             is_answer = refusal.sender is not None and refusal.detail.startswith(FIRST_MEMBER)
             self.is_first_member = is_answer and not join.replaces
-            if join.is_empty and refusal.detail.endswith(" is not expected"):
-                raise UnusableSnapshot(EARLIER_RELEASE) from refusal
             raise
         finally:
             caller.stop()

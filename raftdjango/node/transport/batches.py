@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftdjango.node.transport.interface import PeerItem
 
 NEWER_MESSAGES = (ReadIndex, ReadIndexResponse)
-"""The types of Raft messages that a peer of an earlier release may not know."""
+"""The types of Raft messages that travel in `Batch.newer_raft`."""
 HEAD_BYTES = 4
 """The size of the length field at the start of a large batch."""
 PIECE_BYTES = 500 * 1024

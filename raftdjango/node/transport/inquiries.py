@@ -7,6 +7,7 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
+from raftdjango.node.bootstrap.decisions import NO_MEMBER
 from raftdjango.node.transport.calls import (
     BAD_GATEWAY,
     CallRefused,
@@ -14,7 +15,6 @@ from raftdjango.node.transport.calls import (
     describe_failure,
     new_session,
 )
-from raftdjango.node.transport.signing import SignatureRefused
 from raftdjango.wire.peer_pb2 import Batch, ClusterFacts
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 TIMEOUT_S = 2.0
 PROCESS_HEADER = "Raftnode-Process"
 """The header of `health/live` with the random id of the process that answers."""
+NOT_ADMITTED = NO_MEMBER | {"wrong_cluster", "different_nodes"}
 
 _Answer = TypeVar("_Answer")
 
@@ -63,48 +64,20 @@ def _why_not_at(url: str, process: str, ca_file: str) -> str:
     return "another process answers there"
 
 
-def exchange_facts(
+def ask_for_facts(
     peer: Peer, signer: Signer, identity: PeerIdentity, mine: ClusterFacts
 ) -> ClusterFacts | None:
     """Tell a node of this cluster, and return what it says of its own.
 
-    Return None unless a node that has the secret answers.
+    Return None if it runs 0.1 or 0.2, which take the request for an empty batch. Raise as
+    `PostClient.post` does unless a node that has the secret answers.
     """
     caller = PostClient(TIMEOUT_S, peer, signer)
     try:
         return caller.post(Batch(cluster=mine).SerializeToString(), identity).cluster
     except CallRefused as refusal:
-        if refusal.sender is not None and refusal.code == "wrong_cluster":
-            return _facts_of_earlier_release(peer, signer, identity, refusal.sender.cluster)
-    except (OSError, SignatureRefused):
-        pass
+        if refusal.code not in NOT_ADMITTED:
+            raise
+        return None  # Later releases answer this before they look at who asks.
     finally:
         caller.stop()
-    return None
-
-
-def _facts_of_earlier_release(
-    peer: Peer, signer: Signer, identity: PeerIdentity, cluster_id: bytes
-) -> ClusterFacts | None:
-    """Read the facts from the status of a node that has just signed for this cluster."""
-    path = f"{peer.path.rpartition('/')[0]}/status"
-    authorization, _ = signer.sign_request(
-        "GET", path, b"", sender=identity, receiver=peer.node_id, boot=peer.boot
-    )
-    with suppress(OSError, ValueError, KeyError, TypeError), new_session(peer.ca_file) as session:
-        status = session.get(
-            peer.url + path,
-            headers={"Authorization": authorization},
-            timeout=TIMEOUT_S,
-            allow_redirects=False,
-        ).json()
-        names = sorted({row["id"] for row in status["members"] if row["role"]})
-        return ClusterFacts(
-            id=cluster_id,
-            url=peer.url,
-            names=names,
-            applied_index=status["applied_index"],
-            has_tables=True,  # The status does not say.
-            has_leader=status["ready"],
-        )
-    return None

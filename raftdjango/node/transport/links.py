@@ -6,7 +6,7 @@ these that is available:
 
 1. The stream that this node has opened to the peer.
 2. The stream that the peer has opened, if this node cannot connect to the peer.
-3. POST requests, if the peer runs a release without streams or a proxy blocks the upgrade.
+3. POST requests, if a proxy blocks the upgrade.
 """
 
 from __future__ import annotations
@@ -350,8 +350,8 @@ class Lane:
                 self._owner.introduction(),
             )
         except CallRefused as refusal:
-            # A release without streams answers 404, and some proxies block the upgrade. After 401
-            # the peer would refuse the signature of any other request, too.
+            # Some proxies block the upgrade. After 401 the peer would refuse the signature of any
+            # other request, too.
             code = refusal.code
             if code == "http_401" or (code != NO_STREAM and not code.startswith("http_4")):
                 raise

@@ -8,6 +8,9 @@ it passes `PeerStream.data_received`, `Transport.deliver` and `Receiver.on_batch
 
 A peer has a *name*, which identifies its machine, and a *member id*, under which Raft knows it. The
 two differ once a machine has joined again with a new data directory.
+
+While the cluster's level is so low that a peer may run 0.1 or 0.2, only reports pass to and from it
+until it has sent one itself. Later releases answer a report at once, and those two never do.
 """
 
 from __future__ import annotations
@@ -15,11 +18,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from functools import partial
 from typing import TYPE_CHECKING, Any, get_args
 
 from raftcore.messages import Message
-from raftdjango.entries import MemberRole, member_name
+from raftdjango.entries import LEVEL, MemberRole, member_name
 from raftdjango.node.bootstrap.decisions import NO_MEMBER, PeerRefused
 from raftdjango.node.members.table import MemberRow
 from raftdjango.node.transport.batches import (
@@ -29,11 +31,12 @@ from raftdjango.node.transport.batches import (
     encode_batch,
     nodes_of,
 )
-from raftdjango.node.transport.calls import Peer
-from raftdjango.node.transport.inquiries import exchange_facts, in_thread
+from raftdjango.node.transport.calls import CallRefused, Peer
+from raftdjango.node.transport.inquiries import ask_for_facts, in_thread
 from raftdjango.node.transport.links import ConnectionTurns, PeerLink
-from raftdjango.node.transport.signing import Signer
-from raftdjango.wire.peer_pb2 import Batch, Fragment
+from raftdjango.node.transport.signing import SignatureRefused, Signer
+from raftdjango.wire.old_releases import OLD_LEVEL_MAX, OLD_PEER
+from raftdjango.wire.peer_pb2 import Batch, Fragment, MemberReport
 
 if TYPE_CHECKING:
     from asyncio import StreamWriter
@@ -41,7 +44,6 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
     from raftdjango.node.bootstrap.decisions import Nodes, Roster
-    from raftdjango.node.transport.calls import CallRefused
     from raftdjango.node.transport.interface import PeerItem, Receiver
     from raftdjango.node.transport.signing import Envelope, PeerIdentity
     from raftdjango.wire.peer_pb2 import ClusterFacts
@@ -89,8 +91,14 @@ class Transport:
         roster: Roster,
         receiver: Receiver,
         turns: ConnectionTurns | None = None,
+        level: Callable[[], int] = lambda: LEVEL,
     ) -> None:
-        """All groups of a raftnode share their `turns`."""
+        """All groups of a raftnode share their `turns`. `level` returns the cluster's level."""
+        self._level = level
+        self._reporting: set[str] = set()
+        """The names of the peers that have sent a report since they were last gone."""
+        self._too_old: dict[str, str] = {}
+        """The URL of each peer whose last answer has shown that it runs 0.1 or 0.2."""
         self._turns = ConnectionTurns() if turns is None else turns
         self.group = group
         self.roster = roster
@@ -142,12 +150,20 @@ class Transport:
 
     def faults(self) -> dict[str, str]:
         """Return why calls fail, by the name of each peer that is not merely down."""
-        return {name: why for name, link in self._links.items() if (why := link.fault())}
+        faults = {name: why for name, link in self._links.items() if (why := link.fault())}
+        return faults | {
+            name: f"at {url}: {OLD_PEER}"
+            for name, url in self._too_old.items()
+            if name in self._links and not self.is_admitted(name)
+        }
 
     def is_admitted(self, name: str) -> bool:
         """Return whether the last machine that spoke under this name is of this cluster."""
         link = self._links.get(name)
-        return link is not None and link.admitted is not None
+        return link is not None and link.admitted is not None and not self._may_be_old(name)
+
+    def _may_be_old(self, name: str) -> bool:
+        return name not in self._reporting and self._level() <= OLD_LEVEL_MAX
 
     def exchange(
         self,
@@ -158,7 +174,25 @@ class Transport:
     ) -> None:
         """Send this cluster's facts to any node, and call `answered` with its own or with None."""
         peer = Peer(name, [url], self._path, ca_file=self._settings.ca_file)
-        in_thread(partial(exchange_facts, peer, self.signer, self.identity, mine), answered)
+        identity = self.identity
+
+        def ask() -> tuple[ClusterFacts | None, bool]:
+            try:
+                theirs = ask_for_facts(peer, self.signer, identity, mine)
+            except (OSError, CallRefused, SignatureRefused):
+                return None, False
+            return theirs, theirs is None
+
+        def take(answer: tuple[ClusterFacts | None, bool]) -> None:
+            theirs, is_old = answer
+            if is_old and name not in self._too_old:
+                self._too_old[name] = url
+                logger.error("Group %s refuses peer %s (%s): %s.", self.group, name, url, OLD_PEER)
+            elif not is_old and self._too_old.get(name) == url:
+                del self._too_old[name]
+            answered(theirs)
+
+        in_thread(ask, take)
 
     # -- out -----------------------------------------------------------------------------------
 
@@ -175,6 +209,8 @@ class Transport:
         link = self._links.get(name)
         if link is None or self.roster.members[name].node_id != to:
             return  # Another machine has taken that member's place.
+        if self._may_be_old(name) and type(item) is not MemberReport:
+            return
         if type(item) not in _SENDER_FIELDS or self.roster.lets_out(item):
             link.send(item)
             self._unflushed[link] = None
@@ -244,7 +280,13 @@ class Transport:
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
         """Pass the items that `sender` may send to the receiver, or raise `PeerRefused`."""
         self.admit(sender)
-        member = self._member_id(sender.node_id)
+        name = sender.node_id
+        if name not in self._reporting and MemberReport in map(type, items):
+            self._reporting.add(name)
+            self._too_old.pop(name, None)
+        if self._may_be_old(name):
+            return
+        member = self._member_id(name)
         allowed = []
         item: Any
         for item in items:
@@ -323,6 +365,7 @@ class Transport:
 
     def gone(self, name: str) -> None:
         """Report that there is no stream to a peer, and that none can be opened."""
+        self._reporting.discard(name)  # It may come back with another release.
         self._receiver.on_gone(self._member_id(name))
 
     def refused(self, sender: PeerIdentity, refusal: CallRefused) -> None:

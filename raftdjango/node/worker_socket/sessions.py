@@ -7,6 +7,7 @@ check, a worker with wrong settings would read one database and write to another
 from __future__ import annotations
 
 import json
+import logging
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,6 +17,7 @@ from raftdjango.entries.locked_rows import is_write
 from raftdjango.node.limits import WORKER_REQUESTS_MAX
 from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire import worker_pb2
+from raftdjango.wire.old_releases import OLD_WORKER
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,7 +25,6 @@ if TYPE_CHECKING:
     from raftdjango.applier import Applied
     from raftdjango.applier.conflict_winners import ConflictWinners
     from raftdjango.node.activity.exchange import ActivityExchange
-    from raftdjango.node.legacy_workers import Leases
     from raftdjango.node.proposals.pending import Proposals
     from raftdjango.node.raft.group_commit import GroupCommit
     from raftdjango.node.raft.reads import IndexReads
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from raftdjango.node.worker_socket.frames import ParsedRequest
     from raftdjango.node.worker_socket.server import Answering
     from raftdjango.write_lock.node import Locks
+
+logger = logging.getLogger("raftdjango.node")
 
 PROTOCOL_VERSION = 1
 NO_MAJORITY = (
@@ -54,7 +57,6 @@ class WorkerSession:
         proposals: Proposals,
         locks: Locks,
         reads: IndexReads,
-        leases: Leases,
         winners: ConflictWinners,
         status: Callable[[], dict[str, Any]],
         activity: ActivityExchange,
@@ -69,13 +71,13 @@ class WorkerSession:
         self._proposals = proposals
         self._locks = locks
         self._reads = reads
-        self._leases = leases
         self._winners = winners
         self._status = status
         self._activity, self._meter = activity, activity.meter
         self._has_long_entry = has_long_entry
         self._connection: Answering | None = connection
         self._is_greeted = is_greeted
+        self._may_be_old = False
         self._unanswered = 0
         self._locking: set[bytes] = set()
         """The ids of this worker's transactions that hold or wait for locks."""
@@ -90,7 +92,9 @@ class WorkerSession:
             self._hello(request)
             return
         handler = self._HANDLERS.get(body or "")
-        if handler is None or not self._is_greeted:
+        if self._may_be_old and taken.is_of_old_worker():
+            self._refuse_old_worker(connection, request.sequence)
+        elif handler is None or not self._is_greeted:
             connection.malformed(request.sequence, "expected a hello first, then requests")
         elif self._unanswered >= WORKER_REQUESTS_MAX:
             connection.refuse(
@@ -116,12 +120,19 @@ class WorkerSession:
         assert connection is not None
         if not check_hello(connection, request, state.name, self._database, state.cluster_id):
             return
-        self._is_greeted = True
+        self._is_greeted, self._may_be_old = True, not request.hello.release
         answer = self._new_answer(request.sequence)
         answer.welcome.cluster_id = state.cluster_id
         answer.welcome.node_id = state.node_id
         answer.welcome.transaction_bytes_max = self._command_bytes_max
         connection.answer(answer)
+
+    def _refuse_old_worker(self, connection: Answering, sequence: int) -> None:
+        state = self._state
+        if not state.has_old_worker:
+            logger.error("Group %s: %s.", state.name, OLD_WORKER)
+        state.old_worker_at = state.now()
+        refuse_old_worker(connection, sequence)
 
     def _propose(self, taken: ParsedRequest, deadline: float) -> None:
         asked_at = self._state.now()
@@ -220,27 +231,6 @@ class WorkerSession:
             return
         self._reads.refresh(deadline=deadline, refreshed=refreshed, by_entry=by_entry)
 
-    def _lease_keys(self, taken: ParsedRequest, deadline: float) -> None:
-        sequence = taken.request.sequence
-
-        def leased(result: range | NodeRefusal) -> None:
-            if isinstance(result, NodeRefusal):
-                self._refuse(sequence, result)
-                return
-            answer = self._new_answer(sequence)
-            answer.keys.range.first = result.start
-            answer.keys.range.count = len(result)
-            self._send(answer)
-
-        request = taken.request
-        self._leases.lease(
-            request.lease_keys,
-            timeout_ms=request.timeout_ms,
-            deadline=deadline,
-            leased=leased,
-            holds_lock=self._locks.is_held_by(self._locking),
-        )
-
     def _take_lock(self, taken: ParsedRequest, deadline: float) -> None:
         sequence, take = taken.request.sequence, taken.request.lock
 
@@ -311,12 +301,17 @@ class WorkerSession:
     _HANDLERS: dict[str, Callable[[WorkerSession, ParsedRequest, float], None]] = {
         "propose": _propose,
         "refresh": _refresh,
-        "lease_keys": _lease_keys,
         "get_status": _get_status,
         "lock": _take_lock,
         "keep_lock": _keep_lock,
         "unlock": _end_lock,
     }
+
+
+def refuse_old_worker(connection: Answering, sequence: int) -> None:
+    """Refuse with a reason for which the worker raises the message, but stays in any doubt."""
+    connection.refuse(sequence, worker_pb2.Refusal.UNAVAILABLE, f"Refused: {OLD_WORKER}.")
+    connection.close()
 
 
 def check_hello(

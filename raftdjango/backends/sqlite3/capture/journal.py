@@ -95,11 +95,11 @@ def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[L
     journal = capture.read(after)
     packed = PackedOperations([each.part for each in journal.packed], journal.positions)
     return [
-        LockedRow(each.table.name, (), each.key)
+        LockedRow(each.table.name, each.key)
         for each in packed
         if isinstance(each, Update | Delete) and each.table.name in tables
     ] + [
-        LockedRow(table.name, (), table.key_of(values))
+        LockedRow(table.name, table.key_of(values))
         for number, op, values in journal.entries
         if op in {OLD, DELETED} and (table := capture.specs[number or 0].table).name in tables
         if RawText not in map(type, table.key_of(values))

@@ -241,6 +241,10 @@ class Locks:
     def _advance(self, token: bytes, transaction: _Transaction, request: _PendingRequest) -> None:
         """Take a request as far as possible now: ask the leader, answer the worker, or give up."""
         host, params, now = self._host, request.params, self._host.now()
+        if self._is_draining and not params.rows:
+            # Even if it is granted: the node may have found no holder, and take no more commits.
+            self._give_up(token, transaction, request)
+            return
         granted = request.granted
         if granted and request.answered and (params.at_once or host.applied_index >= granted.index):
             self._deliver_grant(token, transaction, request, granted)
@@ -259,7 +263,7 @@ class Locks:
             is_late |= request.answered is None and now >= request.answer_by + SILENCE_S
         else:
             is_late = now >= request.answer_by
-        if is_late or (self._is_draining and not params.rows):
+        if is_late:
             self._give_up(token, transaction, request)
         elif granted is not None and not params.rows and now - request.granted_at >= self._lapse_s:
             # This machine lags and must not starve the others. It releases the lock, and asks again

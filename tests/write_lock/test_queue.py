@@ -186,6 +186,15 @@ def test_a_node_that_stops_asks_its_holder_to_yield_and_its_waiters_to_come_back
     assert n2.answered[b"second"].stopping
 
 
+def test_a_node_that_stops_passes_on_no_grant_that_was_under_way(world, n2, n3):
+    n3.take(b"first")
+    n2.take(b"second")
+    n2.locks.drain()
+    n3.end(b"first")
+    assert n2.answered[b"second"].stopping
+    assert world.keeper.holder is None
+
+
 def test_a_pause_asks_the_holder_to_yield_and_lets_only_writes_pass(world, n2, n3):
     n2.take(b"first")
     world.keeper.pause(2)

@@ -20,7 +20,7 @@ myst_heading_anchors = 4
 
 INCLUDED = {"README": "index", "CHANGELOG": "changelog"}
 """Files beside this folder, and the pages here that include them."""
-OUTSIDE = re.compile(r"\[([^]]+)\]\((?:\.\./)*(tests/[^)]+)\)")
+OUTSIDE = re.compile(r"\[([^]]+)\]\((?:\.\./)*(tests/[^)]+|CONTRIBUTING\.md|SECURITY\.md)\)")
 """A link to what has no page here: a file of the repository, which is named instead."""
 
 

@@ -227,8 +227,9 @@ def write(cluster, client: SocketClient, key: int, *, timeout_s: float = NODE_TI
 class Writer:
     """Writes notes through one simulated node until `finish`, and fails if a write does."""
 
-    def __init__(self, cluster, name: str, first: int) -> None:
+    def __init__(self, cluster, name: str, first: int, pause_s: float = 0.0) -> None:
         self.acknowledged: list[int] = []
+        self._pause_s = pause_s
         self._goes_on = True
         self._writing = cluster.begin(self._write, cluster, cluster.client(name), first)
 
@@ -236,6 +237,8 @@ class Writer:
         while self._goes_on:
             write(cluster, client, key := first + len(self.acknowledged))
             self.acknowledged.append(key)
+            if self._pause_s:
+                cluster.pass_time(self._pause_s)
 
     def finish(self) -> list[int]:
         self._goes_on = False

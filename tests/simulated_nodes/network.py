@@ -54,6 +54,8 @@ class Network:
         """The items that the nodes have sent, by the name of their type."""
         self.carry: Callable[[str, str, object], object] = _unchanged
         """Returns an item as it will arrive, or None if it is lost."""
+        self.carry_call: Callable[[str, str, object], object] = _unchanged
+        """Returns the batch of a thread's call, such as a request to join, as it will arrive."""
         self.carry_answer: Callable[[str, str, object], object] = _unchanged
         """Returns the answer to a thread's call, such as a piece of a copy, as it will arrive."""
 
@@ -72,7 +74,7 @@ class Network:
     def mend(self) -> None:
         """End all cuts, and carry every item as it is."""
         self.cut.clear()
-        self.carry = self.carry_answer = _unchanged
+        self.carry = self.carry_call = self.carry_answer = _unchanged
 
     def delay_s(self) -> float:
         """From one machine to another."""
@@ -249,7 +251,8 @@ class BlockingCalls:
             ended.set()
 
         serve = {"copy": _give_copy, "members": _let_in, "messages": _answer_facts}[what]
-        machine.process.run(serve, group, identity, Batch.FromString(piece), answer)
+        call = network.carry_call(me.name, machine.name, Batch.FromString(piece))
+        machine.process.run(serve, group, identity, call, answer)
         ended.wait(JOIN_S)
         if not answers or network.loses(machine.name, me.name):
             sleep(self._timeout_s)

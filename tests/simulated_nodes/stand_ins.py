@@ -66,6 +66,18 @@ class NoHttpServer:
         pass
 
 
+class Connection(sqlite3.Connection):
+    """A connection whose backup waits for another's write lock on virtual time."""
+
+    def backup(self, target, *, progress=lambda *facts: None, sleep=0.25, **options) -> None:
+        def step(status: int, remaining: int, total: int) -> None:
+            progress(status, remaining, total)
+            if status in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
+                clockwork.sleep(sleep)
+
+        super().backup(target, progress=step, sleep=0, **options)
+
+
 class Called:
     """In place of the future of `asyncio.run_coroutine_threadsafe`."""
 
@@ -97,7 +109,8 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
         if (running := PROCESS.get()) is None or path == ":memory:":  # A module keeps one of these.
             return sqlite3.connect(path, **options)
         running.machine.before_io(Path(path))
-        running.connections.append(connection := sqlite3.connect(path, **options))
+        connection = sqlite3.connect(path, **{"factory": Connection} | options)
+        running.connections.append(connection)
         return connection
 
     def disk_usage(folder):

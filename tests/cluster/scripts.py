@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 import time
 from pathlib import Path
@@ -214,13 +215,12 @@ def session_value(key: str, name: str) -> Any:
     return SessionStore(session_key=key).get(name)
 
 
-def hold_block(started_file: str, seconds: float, name: str) -> None:
-    """Write inside a block, read that, which takes the write lock, then dawdle."""
+def stop_in_block(name: str) -> None:
+    """Write inside a block, read that, which takes the write lock, and stop until SIGCONT."""
     with transaction.atomic():
         Item.objects.create(name=name)
         Item.objects.get(name=name)
-        Path(started_file).touch()
-        time.sleep(seconds)
+        signal.raise_signal(signal.SIGSTOP)
         Item.objects.filter(name=name).update(value=1)
 
 

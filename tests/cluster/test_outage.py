@@ -48,3 +48,4 @@ def test_the_last_machine_serves_reads(tmp_path):
         cluster.await_ready("n1")
         assert worker.call("get", "/write?name=yes")[0] == 200
         assert worker.call("get", "/cached")[:2] == [200, "2"]
+        cluster.assert_equal("n1", "n2")

@@ -17,7 +17,7 @@ from typing import Any
 
 from tests.harness import ROOT, Cluster, applied_index, dump, releases
 from tests.harness.forked import run_module
-from tests.releases.stored import ANY_FOLDER, COMMITS, DATABASE_PATH, SETTINGS, archived_index, pack
+from tests.releases.stored import ANY_FOLDER, DATABASE_PATH, SETTINGS, archived_index, pack
 from tests.waiting import wait_until
 
 LEVELS = {"0.1": 1, "0.2": 7, "0.3": 9}
@@ -30,7 +30,7 @@ NOT_STORED = ("raftnode.log", "worker.log")
 def sources(release: str, folder: Path, limits: dict[str, str]) -> Path:
     """Unpack a release and add the project. Lower limits let little data reach them."""
     folder.mkdir()
-    releases.unpack(COMMITS[release], folder)
+    releases.unpack(release, folder)
     shutil.copytree(ROOT / "tests/releases/shop", folder / "tests/releases/shop")
     (folder / "tests/harness").mkdir(exist_ok=True)
     shutil.copy(ROOT / "tests/harness/worker_main.py", folder / "tests/harness")

@@ -9,7 +9,6 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-COMMITS = {"0.1": "28e3a28", "0.2": "15bfbbd", "0.3": "df9d892"}
 SETTINGS = "tests.releases.shop.settings"
 FACTS = "facts.json"
 """What the release itself has read from its database, and at which log indexes."""

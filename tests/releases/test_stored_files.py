@@ -12,7 +12,8 @@ from raftcore.types import EntryKind
 from raftdjango.applier import Applier, LogEntry, open_database
 from raftdjango.entries import decode_verdict
 from tests.harness import Cluster, applied_index, dump
-from tests.releases.stored import COMMITS, SETTINGS, archived_index, unpack
+from tests.harness.releases import COMMITS
+from tests.releases.stored import SETTINGS, archived_index, unpack
 from tests.waiting import wait_until
 
 each_release = pytest.mark.parametrize("release", COMMITS)

@@ -133,6 +133,7 @@ def test_commands_of_this_repository_exist(page: Path) -> None:
 
 
 def test_every_folder_of_tests_is_described() -> None:
-    rows = re.findall(r"^\| (`.+?) \|", (ROOT / "tests/README.md").read_text(), re.MULTILINE)
+    table = (ROOT / "tests/README.md").read_text().partition("\n| folder |")[2]
+    rows = re.findall(r"^\| (`.+?) \|", table, re.MULTILINE)
     named = [name for row in rows for name in re.findall(r"`(\w+)`", row)]
     assert sorted(named) == sorted(path.parent.name for path in ROOT.glob("tests/*/__init__.py"))

@@ -408,6 +408,10 @@ class Call:
     def done(self) -> bool:
         return not self._thread.is_alive()
 
+    def interrupt(self) -> None:
+        """End the function where it waits, as Ctrl-C would. It has no result then."""
+        self._thread.kill()
+
     def result(self):
         """Wait for the function. Return what it returns, or raise what it raises."""
         self._thread.join()

@@ -71,6 +71,12 @@ class Network:
         """Lose, unnoticed by its sender, each item for which `is_lost(sender, to, item)` holds."""
         self.carry = lambda sender, to, item: None if is_lost(sender, to, item) else item
 
+    def send(self, sender: str, to: str, item: object) -> None:
+        """Put an item on its way from one machine to another, such as one that `carry` has kept."""
+        machine = next(each for each in self.machines.values() if each.name == sender)
+        transport = machine.node.groups["default"].transport
+        machine.process.run(transport.send, transport.roster.members[to].node_id, item)
+
     def mend(self) -> None:
         """End all cuts, and carry every item as it is."""
         self.cut.clear()

@@ -1,27 +1,46 @@
-"""Each test has three nodes of its own, of which `n1` leads."""
+"""Each test has three simulated nodes of its own, of which `n1` leads, and their workers."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.write_lock.world import Node, World
+from tests.node.nodes import make_table
+from tests.simulated_nodes.cluster import Cluster
+from tests.write_lock.faults import elect
+from tests.write_lock.workers import Workers
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def cluster():
+    with Cluster(3) as cluster:
+        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.proposed = set()
+        cluster.settle()
+        if cluster.leader() != "n1":
+            elect(cluster, "n1")
+            cluster.settle()
+        yield cluster
 
 
 @pytest.fixture
-def n1(world: World) -> Node:
-    return world.nodes["n1"]
+def workers(cluster):
+    """The workers of each machine, by its name. An error in one of them fails the test."""
+    workers = {name: Workers(cluster, name) for name in cluster.names}
+    yield workers
+    for each in workers.values():
+        each.raise_errors()
 
 
 @pytest.fixture
-def n2(world: World) -> Node:
-    return world.nodes["n2"]
+def n1(workers):
+    return workers["n1"]
 
 
 @pytest.fixture
-def n3(world: World) -> Node:
-    return world.nodes["n3"]
+def n2(workers):
+    return workers["n2"]
+
+
+@pytest.fixture
+def n3(workers):
+    return workers["n3"]

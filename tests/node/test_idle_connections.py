@@ -5,65 +5,44 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.client import pool, proposal_ids
-from raftdjango.client.socket import SocketClient
 from raftdjango.entries import LEVEL, VerdictKind
 from raftdjango.exceptions import ClusterUnavailable
-from tests.node.nodes import (
-    GROUP,
-    NODE_TIMEOUT_S,
-    Cluster,
-    command,
-    insert,
-    lock,
-    make_table,
-)
+from tests.node.nodes import NODE_TIMEOUT_S, command, insert, lock, make_table
 from tests.waiting import wait_until
 
 
-@pytest.fixture
-def cluster():
-    with Cluster(1, transaction_bytes_max=1024 * 1024) as cluster:
-        cluster.start()
-        cluster.leader()
-        yield cluster
-        pool.close_all()
+@pytest.fixture(autouse=True)
+def empty_pool():
+    yield
+    pool.close_all()
 
 
-def pooled(cluster, database="n1"):
-    return SocketClient(
-        "default", settings=cluster.settings("n1"), database=cluster.database(database), pooled=True
-    )
-
-
-def used(cluster):
+def used(node):
     """Return a client that has made a request."""
-    client = pooled(cluster)
+    client = node.client(pooled=True)
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     return client
 
 
-def left(cluster):
+def left(node):
     """Return the connection that a closed client has left in the pool."""
-    client = used(cluster)
+    client = used(node)
     stream = client._stream
     client.close()
     return stream
 
 
-def wait_for_connections(cluster, count):
-    worker_socket = cluster.nodes["n1"].groups[GROUP].worker_socket
-    wait_until(lambda: len(worker_socket) == count, f"{count} connections")
+def wait_for_connections(node, count):
+    """Wait until the node has so many connections, besides the one that asks for its status."""
+    wait_until(lambda: node.status()["queues"]["connections"] == count + 1, f"{count} connections")
 
 
-def test_the_next_client_goes_on_with_connection_level_and_time(cluster):
-    first = pooled(cluster)
+def test_the_next_client_goes_on_with_connection_level_and_time(node):
+    first = node.client(pooled=True)
     version = make_table(first)
-    wait_until(
-        lambda: first.refresh(timeout_s=NODE_TIMEOUT_S) and first.level() == LEVEL, "the level"
-    )
     stream, time_ms = first._stream, first.cluster_time_ms()
     first.close()
-    second = pooled(cluster)
+    second = node.client(pooled=True)
     assert second.level() == LEVEL
     assert second.cluster_time_ms() >= time_ms
     outcome = second.propose(
@@ -77,41 +56,43 @@ def test_the_next_client_goes_on_with_connection_level_and_time(cluster):
 
 
 @pytest.mark.parametrize("keys", [(1,), ()], ids=["rows", "write lock"])
-def test_closing_ends_locks(cluster, keys):
-    client, token = pooled(cluster), proposal_ids.next()
+def test_closing_ends_locks(node, keys):
+    client, token = node.client(pooled=True), proposal_ids.next()
     assert lock(client, token, *keys).granted
     client.close()
-    locks = cluster.nodes["n1"].groups[GROUP].locks
-    wait_until(lambda: token not in locks, "the end of the locks")
+    wait_until(lambda: node.status()["turns"]["waiting"] == 0, "the end of the locks")
+    assert node.status()["turns"]["timed_out"] == 0
 
 
-def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(cluster):
-    left(cluster)
-    cluster.crash("n1")
+def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(node):
+    left(node)
+    node.kill()
     with pytest.raises(ClusterUnavailable):
-        pooled(cluster).propose(b"id", b"command", timeout_s=0.1)
+        node.client(pooled=True).propose(b"id", b"command", timeout_s=0.1)
 
 
-def test_a_client_of_another_file_is_still_refused(cluster):
-    left(cluster)
+def test_a_client_of_another_file_is_still_refused(node):
+    left(node)
     with pytest.raises(ClusterUnavailable, match="uses database file"):
-        pooled(cluster, "other").refresh(timeout_s=NODE_TIMEOUT_S)
+        node.client(pooled=True, database=node.folder / "other.db").refresh(
+            timeout_s=NODE_TIMEOUT_S
+        )
 
 
 @pytest.mark.parametrize("why", ["forked", "old"])
-def test_a_connection_of_the_parent_or_of_long_ago_is_closed(cluster, monkeypatch, why):
-    stream = left(cluster)
+def test_a_connection_of_the_parent_or_of_long_ago_is_closed(node, monkeypatch, why):
+    stream = left(node)
     if why == "forked":
         stream._pid = -1  # as a child sees it
     else:
         monkeypatch.setattr(pool, "IDLE_S_MAX", 0)
-    client = used(cluster)
+    client = used(node)
     assert client._stream is not stream
-    wait_for_connections(cluster, 1)
+    wait_for_connections(node, 1)
     client.close()
 
 
-def test_only_so_many_are_kept(cluster):
-    for client in [used(cluster) for _ in range(pool.STREAMS_MAX + 3)]:
+def test_only_so_many_are_kept(node):
+    for client in [used(node) for _ in range(pool.STREAMS_MAX + 3)]:
         client.close()
-    wait_for_connections(cluster, pool.STREAMS_MAX)
+    wait_for_connections(node, pool.STREAMS_MAX)

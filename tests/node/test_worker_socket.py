@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 import stat
-import threading
-from collections.abc import Iterator
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import Self
 from unittest.mock import Mock
@@ -17,28 +17,20 @@ import uvloop
 from raftdjango.entries import Barrier, VerdictKind, entry_pb2
 from raftdjango.node.worker_socket import server
 from raftdjango.wire import worker_pb2
-from tests.node.nodes import GROUP, NODE_TIMEOUT_S, Cluster, command, insert, make_table
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
 from tests.waiting import await_until, wait_until
 
 NodeRefusal = worker_pb2.Refusal
 
 
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with Cluster(1) as cluster:
-        cluster.start()
-        cluster.leader()
-        yield cluster
-
-
 class Raw:
     """A connection that says anything."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
+    def __init__(self, node) -> None:
+        self.node = node
         self.socket = socket.socket(socket.AF_UNIX)
         self.socket.settimeout(NODE_TIMEOUT_S)
-        self.socket.connect(str(cluster.settings("n1").socket_path(GROUP)))
+        self.socket.connect(str(node.socket_path))
 
     def __enter__(self) -> Self:
         return self
@@ -51,7 +43,7 @@ class Raw:
         self.socket.sendall(len(data).to_bytes(4, "big") + data)
 
     def hello(self, **changes) -> worker_pb2.Answer:
-        hello = {"version": 1, "group": GROUP, "database": str(self.cluster.database("n1"))}
+        hello = {"version": 1, "group": GROUP, "database": str(self.node.database)}
         hello["release"] = "any"
         request = worker_pb2.Request(sequence=1)
         request.hello.CopyFrom(worker_pb2.Hello(**{**hello, **changes}))
@@ -80,16 +72,24 @@ def refused(answer: worker_pb2.Answer, reason: int) -> str:
     return answer.refusal.message
 
 
-def test_a_welcome_tells_node_cluster_and_bound(cluster):
-    with Raw(cluster) as raw:
+def assert_all_room_is_free(node, monkeypatch) -> None:
+    """A frame beyond the bound is read only while no other has room reserved."""
+    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 1)
+    with Raw(node) as raw:
+        raw.socket.sendall((1_000_000).to_bytes(4, "big") + b"\xff" * 1_000_000)
+        assert "no request" in refused(raw.receive(), NodeRefusal.MALFORMED)
+
+
+def test_a_welcome_tells_node_cluster_and_bound(node):
+    with Raw(node) as raw:
         welcome = raw.hello().welcome
         assert welcome.node_id == "n1"
-        assert welcome.cluster_id.hex() == cluster.status("n1")["cluster_id"]
+        assert welcome.cluster_id.hex() == node.status()["cluster_id"]
         assert welcome.transaction_bytes_max == 64 * 1024 * 1024
 
 
-def test_the_socket_is_for_its_owner_only(cluster):
-    path = cluster.settings("n1").socket_path(GROUP)
+def test_the_socket_is_for_its_owner_only(node):
+    path = node.socket_path
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
 
@@ -102,21 +102,21 @@ def test_the_socket_is_for_its_owner_only(cluster):
         ({"cluster_id": b"x" * 16}, "belongs to cluster 7878"),
     ],
 )
-def test_another_database_is_refused_and_closed(cluster, changes, words):
-    with Raw(cluster) as raw:
+def test_another_database_is_refused_and_closed(node, changes, words):
+    with Raw(node) as raw:
         assert words in refused(raw.hello(**changes), NodeRefusal.WRONG_DATABASE)
         assert raw.is_closed()
 
 
-def test_another_name_of_the_same_file_is_no_mistake(cluster):
-    link = cluster.folder / "link.db"
-    link.symlink_to(cluster.database("n1"))
-    with Raw(cluster) as raw:
+def test_another_name_of_the_same_file_is_no_mistake(node):
+    link = node.folder / "link.db"
+    link.symlink_to(node.database)
+    with Raw(node) as raw:
         assert raw.hello(database=str(link)).WhichOneof("body") == "welcome"
 
 
-def test_another_version_is_told_to_restart(cluster):
-    with Raw(cluster) as raw:
+def test_another_version_is_told_to_restart(node):
+    with Raw(node) as raw:
         assert "restart both" in refused(raw.hello(version=2), NodeRefusal.MALFORMED)
 
 
@@ -131,24 +131,24 @@ def test_another_version_is_told_to_restart(cluster):
     ],
     ids=["no protobuf", "http", "huge", "empty", "no hello"],
 )
-def test_what_is_no_request_is_refused_and_closed(cluster, data):
-    with Raw(cluster) as raw:
+def test_what_is_no_request_is_refused_and_closed(node, data):
+    with Raw(node) as raw:
         raw.socket.sendall(data)
         refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
-    assert cluster.client("n1").refresh(timeout_s=NODE_TIMEOUT_S)
+    assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("what", ["no command", "no id", "another's id", "no body"])
-def test_bytes_that_are_no_command_never_get_into_the_log(cluster, what):
+def test_bytes_that_are_no_command_never_get_into_the_log(node, what):
     """No node could apply them and none may skip them: the whole cluster would stand still."""
-    proposal_id, data = command(Barrier(), client=cluster.client("n1"))
+    proposal_id, data = command(Barrier(), client=node.client())
     ids = {"no id": b"", "another's id": b"x" * 24}
     commands = {
         "no command": b"no command at all",
         "no body": entry_pb2.Command(proposal_id=proposal_id).SerializeToString(),
     }
-    with Raw(cluster) as raw:
+    with Raw(node) as raw:
         raw.hello()
         request = worker_pb2.Request(sequence=2, timeout_ms=1000)
         request.propose.proposal_id = ids.get(what, proposal_id)
@@ -156,8 +156,8 @@ def test_bytes_that_are_no_command_never_get_into_the_log(cluster, what):
         raw.send(request)
         refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
-    assert cluster.client("n1").refresh(timeout_s=NODE_TIMEOUT_S)
-    assert cluster.status("n1")["ready"]
+    assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
+    assert node.status()["ready"]
 
 
 def _write_set(message: entry_pb2.Command) -> entry_pb2.WriteSet:
@@ -201,11 +201,11 @@ def _is_large_and_broken(message: entry_pb2.Command) -> None:
         _is_large_and_broken,
     ],
 )
-def test_commands_that_no_node_could_decode_never_get_into_the_log(cluster, spoil):
-    proposal_id, data = command(Barrier(), client=cluster.client("n1"))
+def test_commands_that_no_node_could_decode_never_get_into_the_log(node, spoil):
+    proposal_id, data = command(Barrier(), client=node.client())
     message = entry_pb2.Command.FromString(data)
     spoil(message)
-    with Raw(cluster) as raw:
+    with Raw(node) as raw:
         raw.hello()
         request = worker_pb2.Request(sequence=2, timeout_ms=1000)
         request.propose.proposal_id = proposal_id
@@ -213,12 +213,12 @@ def test_commands_that_no_node_could_decode_never_get_into_the_log(cluster, spoi
         raw.send(request)
         refused(raw.receive(), NodeRefusal.MALFORMED)
         assert raw.is_closed()
-    assert cluster.client("n1").refresh(timeout_s=NODE_TIMEOUT_S)
-    assert cluster.status("n1")["ready"]
+    assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
+    assert node.status()["ready"]
 
 
-def test_requests_in_pieces_and_in_one_packet_are_understood(cluster):
-    with Raw(cluster) as raw:
+def test_requests_in_pieces_and_in_one_packet_are_understood(node):
+    with Raw(node) as raw:
         raw.hello()
         data = b""
         for sequence in (2, 3, 4):
@@ -232,62 +232,69 @@ def test_requests_in_pieces_and_in_one_packet_are_understood(cluster):
         assert {raw.receive().sequence for _ in range(3)} == {2, 3, 4}
 
 
-def test_a_large_command_goes_through(cluster):
-    client = cluster.client("n1")
+def test_a_large_command_goes_through(node):
+    client = node.client()
     version = make_table(client)
     text = "x" * 3_000_000
     outcome = client.propose(
         *command(insert(version, 1, text), client=client), timeout_s=NODE_TIMEOUT_S
     )
     assert outcome.verdict.kind is VerdictKind.APPLIED
-    assert cluster.rows("n1") == [(1, text)]
+    assert node.rows() == [(1, text)]
 
 
-def test_large_frames_beyond_the_bound_wait_for_each_other(cluster, monkeypatch):
+def test_large_frames_beyond_the_bound_wait_for_each_other(node, monkeypatch):
     monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 1_000_000)
-    client = cluster.client("n1")
+    client = node.client()
     version = make_table(client)
 
     def write(key: int) -> None:
-        own = cluster.client("n1")
+        own = node.client()
         proposal = command(insert(version, key, "x" * 600_000), client=own)
         own.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
 
-    threads = [threading.Thread(target=write, args=(key,)) for key in range(1, 7)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(NODE_TIMEOUT_S)
-    assert len(cluster.rows("n1")) == 6
-    assert cluster.nodes["n1"].groups[GROUP].worker_socket._input_bytes == 0
+    with ThreadPoolExecutor(6) as threads:
+        list(threads.map(write, range(1, 7)))
+    assert len(node.rows()) == 6
+    assert_all_room_is_free(node, monkeypatch)
 
 
-def test_a_large_frame_broken_off_gives_its_room_back(cluster):
-    worker_socket = cluster.nodes["n1"].groups[GROUP].worker_socket
-    with Raw(cluster) as raw:
-        raw.hello()
-        raw.socket.sendall((10_000_000).to_bytes(4, "big") + b"x" * 300_000)
-        wait_until(lambda: worker_socket._input_bytes == 10_000_000, "the reservation")
-    wait_until(lambda: worker_socket._input_bytes == 0, "its end")
+def test_a_large_frame_broken_off_gives_its_room_back(node, monkeypatch):
+    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 10_000_000)
+    client = node.client()
+    proposal = command(insert(make_table(client), 1, "x" * 300_000), client=client)
+    with ThreadPoolExecutor(1) as thread:
+        with Raw(node) as raw:
+            raw.hello()
+            # This is more than the socket's buffers take, so the node has begun to read the frame.
+            raw.socket.sendall((10_000_000).to_bytes(4, "big") + b"x" * 9_000_000)
+            waiting = thread.submit(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
+            for _ in range(20):
+                node.client().refresh(timeout_s=NODE_TIMEOUT_S, by_entry=True)
+            assert node.rows() == []
+        assert waiting.result().verdict.kind is VerdictKind.APPLIED
+    assert_all_room_is_free(node, monkeypatch)
 
 
-def test_too_many_connections_are_refused_as_busy(cluster, monkeypatch):
-    monkeypatch.setattr(server, "WORKER_CONNECTIONS_MAX", 1)
-    with Raw(cluster), Raw(cluster) as second:
-        refused(second.receive(), NodeRefusal.BUSY)
+def test_too_many_connections_are_refused_as_busy(node, monkeypatch):
+    with Raw(node) as first:
+        first.hello()
+        monkeypatch.setattr(server, "WORKER_CONNECTIONS_MAX", 1)
+        with Raw(node) as second:
+            refused(second.receive(), NodeRefusal.BUSY)
 
 
-def test_a_worker_that_goes_away_leaves_its_proposal_behind(cluster):
-    client = cluster.client("n1")
+def test_a_worker_that_goes_away_leaves_its_proposal_behind(node):
+    client = node.client()
     version = make_table(client)
     proposal_id, data = command(insert(version, 1, "orphan"), client=client)
-    with Raw(cluster) as raw:
+    with Raw(node) as raw:
         raw.hello()
         request = worker_pb2.Request(sequence=2, timeout_ms=10_000)
         request.propose.proposal_id = proposal_id
         request.propose.command = data
         raw.send(request)
-    wait_until(lambda: cluster.rows("n1") == [(1, "orphan")], "the row")
+    wait_until(lambda: node.rows() == [(1, "orphan")], "the row")
 
 
 def _status_request(sequence: int) -> bytes:
@@ -297,26 +304,31 @@ def _status_request(sequence: int) -> bytes:
     return len(data).to_bytes(4, "big") + data
 
 
-def test_a_worker_that_takes_no_answers_is_not_listened_to(cluster):
+def test_a_worker_that_takes_no_answers_is_not_listened_to(node, monkeypatch):
     """Else its answers would pile up in the node."""
-    connections = cluster.nodes["n1"].groups[GROUP].worker_socket._connections
-    before = set(connections)
-    with Raw(cluster) as raw:
+    answered_bytes, send = Counter(), server.Connection.answer
+
+    def count_and_send(connection, answer) -> None:
+        answered_bytes[connection] += answer.ByteSize()
+        send(connection, answer)
+
+    monkeypatch.setattr(server.Connection, "answer", count_and_send)
+    with Raw(node) as raw:
         raw.hello()
-        (connection,) = connections - before
         raw.socket.setblocking(False)
-        sent = 0
-        unsent = b""
+        sent, unsent, was_full = 0, b"", False
         while sent < 100_000:
             unsent = unsent or _status_request(sent + 2)
             try:
                 unsent = unsent[raw.socket.send(unsent) :]
             except BlockingIOError:
-                if connection._reading_paused:
+                if was_full:
                     break
+                node.status()  # Meanwhile the node reads every connection that it listens to.
+                was_full = True
             else:
-                sent += not unsent
-        assert connection._transport.get_write_buffer_size() < 1_000_000
+                sent, was_full = sent + (not unsent), False
+        assert max(answered_bytes.values()) < 1_000_000
         raw.socket.settimeout(NODE_TIMEOUT_S)
         for sequence in range(2, sent + 2):
             assert raw.receive().sequence == sequence
@@ -325,25 +337,20 @@ def test_a_worker_that_takes_no_answers_is_not_listened_to(cluster):
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_large_request_that_cannot_be_taken_is_not_left_waiting(cluster, monkeypatch):
-    worker_socket = cluster.nodes["n1"].groups[GROUP].worker_socket
-
-    def no_memory(*arguments: object) -> None:
-        raise MemoryError
-
-    monkeypatch.setattr(server, "parse_large_frame", no_memory)
-    with Raw(cluster) as raw:
+def test_a_large_request_that_cannot_be_taken_is_not_left_waiting(node, monkeypatch):
+    with monkeypatch.context() as patch, Raw(node) as raw:
+        patch.setattr(server, "parse_large_frame", Mock(side_effect=MemoryError))
         raw.hello()
         raw.socket.sendall((300_000).to_bytes(4, "big") + b"x" * 300_000)
         assert raw.is_closed()
-    wait_until(lambda: worker_socket._input_bytes == 0, "its room")
+    assert_all_room_is_free(node, monkeypatch)
 
 
-def test_what_follows_a_large_frame_is_taken_after_it(cluster):
+def test_what_follows_a_large_frame_is_taken_after_it(node):
     proposal_id, data = command(
-        insert(make_table(cluster.client("n1")), 1, "x" * 100_000), client=cluster.client("n1")
+        insert(make_table(node.client()), 1, "x" * 100_000), client=node.client()
     )
-    with Raw(cluster) as raw:
+    with Raw(node) as raw:
         raw.hello()
         request = worker_pb2.Request(sequence=2, timeout_ms=10_000)
         request.propose.proposal_id = proposal_id

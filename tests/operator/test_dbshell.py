@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from django.db import connections
 
-from tests.node.nodes import NODE_TIMEOUT_S, Cluster, command, insert, make_table
+from tests.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
+from tests.node.one_node import OneNode
 
 ROOT = Path(__file__).resolve().parents[2]
 SQLITE3 = shutil.which("sqlite3")
@@ -20,25 +21,16 @@ SQLITE3 = shutil.which("sqlite3")
 needs_program = pytest.mark.needs("sqlite3")
 
 
-class OneNode(Cluster):
-    """A node whose files are where the demo's settings look for them."""
-
-    def database(self, name: str) -> Path:
-        path = self.folder / name / "db.sqlite3"
-        path.parent.mkdir(exist_ok=True)
-        return path
-
-
 @pytest.fixture
 def node() -> Iterator[OneNode]:
-    with OneNode(1) as cluster:
-        cluster.start()
-        client = cluster.client("n1")
+    """A node whose database is where the demo's settings look for it."""
+    with OneNode() as node:
+        client = node.client()
         version = make_table(client)
         client.propose(
             *command(insert(version, 1, "kept"), client=client), timeout_s=NODE_TIMEOUT_S
         )
-        yield cluster
+        yield node
 
 
 def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -81,19 +73,19 @@ def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
     ],
 )
 def test_dbshell_cannot_write(node: OneNode, sql: str) -> None:
-    done = dbshell(node.folder, sql.format(file=node.database("n1")))
+    done = dbshell(node.folder, sql.format(file=node.database))
     assert done.returncode != 0
     assert "readonly" in done.stderr
-    assert node.rows("n1") == [(1, "kept")]
+    assert node.rows() == [(1, "kept")]
     assert dbshell(node.folder, "PRAGMA journal_mode").stdout.strip() == "wal"
 
 
 @needs_program
 def test_dbshell_reads_what_a_stopped_node_left(node: OneNode) -> None:
-    node.crash("n1")
+    node.kill()
     assert dbshell(node.folder, "SELECT text FROM note").stdout.strip() == "kept"
-    node.start("n1")
-    assert node.client("n1").refresh(timeout_s=NODE_TIMEOUT_S)
+    node.start()
+    assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 def test_parameters_are_passed_on() -> None:

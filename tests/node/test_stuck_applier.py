@@ -27,8 +27,8 @@ def cluster():
         yield cluster
 
 
-def insert_by_sql(cluster, key: int, text: str, timeout_s: float = NODE_TIMEOUT_S):
-    client, pins = cluster.client("n1"), Pins(bytes(16), "2026-01-01 00:00:00.000")
+def insert_by_sql(client, key: int, text: str, timeout_s: float = NODE_TIMEOUT_S):
+    pins = Pins(bytes(16), "2026-01-01 00:00:00.000")
     body = WriteSet(0, (Statement("INSERT INTO note VALUES (?, ?)", (key, text), pins),))
     return client.propose(*command(body, client=client, expires_in_ms=600_000), timeout_s=timeout_s)
 
@@ -43,7 +43,7 @@ def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
     client = cluster.client("n1")
     with mock.patch.object(statements, "execute_pinned", execute_until_interrupted):
         with pytest.raises(CommitUncertain):
-            insert_by_sql(cluster, 1, "at last", timeout_s=0.1)
+            insert_by_sql(client, 1, "at last", timeout_s=0.1)
         wait_until(lambda: cluster.status("n1")["long_entry"], "the entry to take long")
     free_bytes, cluster["n1"].free_bytes = cluster["n1"].free_bytes, 0
     with pytest.raises(CommitUncertain):
@@ -54,21 +54,22 @@ def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
     assert cluster.rows("n1") == [(1, "at last")]
 
 
-def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(cluster):
-    database, path = cluster.database("n1"), cluster.folder / "older"
+def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(node):
+    make_table(client := node.client())
+    database, path = node.database, node.folder / "older"
     with closing(sqlite3.connect(database)) as live, closing(sqlite3.connect(path)) as older:
         live.backup(older)
         sql = "SELECT applied_index, applied_term, time_ms FROM raftdjango_state"
         meta = SnapshotMeta(*older.execute(sql).fetchone(), Membership(frozenset({"n1"})), 0)
     with mock.patch.object(statements, "execute_pinned", side_effect=MemoryError):
-        rejected = insert_by_sql(cluster, 1, "rejected")
+        rejected = insert_by_sql(client, 1, "rejected")
     assert rejected.verdict.kind is not VerdictKind.APPLIED
-    last = insert_by_sql(cluster, 2, "applied").log_index
-    assert len(cluster.status("n1")["rejected_entries"]) == 1
-    cluster.stop("n1")
+    last = insert_by_sql(client, 2, "applied").log_index
+    assert len(node.status()["rejected_entries"]) == 1
+    node.kill()
 
-    snapshot = SnapshotReceiver(cluster.settings("n1"), GROUP, database)
+    snapshot = SnapshotReceiver(node.settings, GROUP, database)
     snapshot._meta = meta
     path.rename(snapshot._path)
-    cluster["n1"].process.run(lambda: snapshot.install(last, is_damaged=True))
-    assert (snapshot.is_too_old, cluster.rows("n1")) == (False, [(2, "applied")])
+    snapshot.install(last, is_damaged=True)
+    assert (snapshot.is_too_old, node.rows()) == (False, [(2, "applied")])

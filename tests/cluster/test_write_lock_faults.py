@@ -1,4 +1,7 @@
-"""Writers go on after the loss of the write lock's holder, a machine, the leader or the majority."""
+"""Django's workers go on after the loss of the write lock's holder, the leader or the majority.
+
+`tests/write_lock` has the nodes' side of these cases, with the holder on each kind of machine.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,11 @@ import pytest
 
 from tests.cluster.sites import NEVER_S, Site
 from tests.harness import Worker
+from tests.harness.cluster import STEADY
 from tests.waiting import wait_until
 
 MODES = ["", "IMMEDIATE", "DEFERRED"]
-holders = pytest.mark.parametrize("machine", [0, 2], ids=["on a follower", "on the leader"])
+SETTINGS = STEADY
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +28,7 @@ def healed(site: Site) -> Iterator[None]:
     for name, node in list(cluster.nodes.items()):
         if node.poll() is not None:
             cluster.start(name)
-    cluster.leader()
+    cluster.settle(*cluster.names)
 
 
 def write_both_ways(worker: Worker, case: str) -> None:
@@ -32,30 +36,18 @@ def write_both_ways(worker: Worker, case: str) -> None:
     worker.call("given_in_blocks", f"{case} block", 1)
 
 
-@holders
-@pytest.mark.parametrize("fate", ["worker killed", "machine killed", "machine silent"])
-def test_a_holder_that_is_gone_loses_the_lock(
-    site: Site, case: str, machine: int, fate: str
-) -> None:
-    name, other = site.name(machine), site.worker(1)
-    holder = site.new_worker(name, "IMMEDIATE", timeout=NEVER_S)
+def test_a_holder_that_is_killed_loses_the_lock(site: Site, case: str) -> None:
+    holder, other = site.new_worker(site.name(0), "IMMEDIATE", timeout=NEVER_S), site.worker(1)
     holder.call("enter")
     holder.call("create_item", f"{case} lost")
-    number = signal.SIGSTOP if fate == "machine silent" else signal.SIGKILL
-    if fate != "worker killed":
-        site.cluster.signal(number, name)
-    holder.signal(number)
+    holder.signal(signal.SIGKILL)
     write_both_ways(other, case)
     assert other.call("items", case) == {f"{case} single": 0, f"{case} block-0": 0}
-    holder.signal(signal.SIGKILL)
 
 
-@holders
-def test_a_stopped_holder_loses_the_lock_and_commits_later(
-    site: Site, case: str, machine: int
-) -> None:
+def test_a_stopped_holder_loses_the_lock_and_commits_later(site: Site, case: str) -> None:
     site.prepare("create_account", case)
-    holder, other = site.worker(machine), site.worker(1)
+    holder, other = site.worker(0), site.worker(1)
     holder.call("enter")
     holder.call("set_balance", case, 7)
     holder.signal(signal.SIGSTOP)

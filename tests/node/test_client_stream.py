@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
@@ -37,7 +38,7 @@ class Node:
 
     def run(self) -> None:
         worker, _ = self.listener.accept()
-        with worker:
+        with worker, suppress(ConnectionError):  # A worker whose time is up does not wait.
             while header := worker.recv(4, socket.MSG_WAITALL):
                 data = worker.recv(int.from_bytes(header, "big"), socket.MSG_WAITALL)
                 for piece in self.answers(worker_pb2.Request.FromString(data).sequence):
@@ -120,7 +121,7 @@ def test_each_call_waits_as_long_as_it_may(
         return data
 
     monkeypatch.setattr(stream, "_read", noting)
-    for wait_s in (30.0, 10.0, 600.0, 10.0):
+    for wait_s in (900.0, 300.0, 18_000.0, 300.0):
         ask(stream, wait_s)
         timeout = waits.pop()
         assert timeout is not None

@@ -14,6 +14,7 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,7 @@ from raftdjango.entries import VerdictKind
 from tests.harness import ROOT, Process, free_ports
 from tests.harness.forked import run_module
 from tests.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
-from tests.waiting import wait_until
+from tests.waiting import TIMEOUT_S, wait_until
 
 
 class Machine:
@@ -62,7 +63,7 @@ class Machine:
 
     def start(self, **settings: Any) -> None:
         """Start the raftnode and wait until it is ready."""
-        lives = self.log().count("ready\n")
+        lives = self.log().count("n1 ready\n")
         with self.output.open("ab") as output:
             self.process = self.launch((), settings, stdout=output, stderr=output)
         wait_until(lambda: self.log().count("n1 ready\n") > lives or self.died(), "ready")
@@ -78,14 +79,14 @@ class Machine:
         """Send a signal and wait for the exit code."""
         assert self.process is not None
         self.process.send_signal(number)
-        return self.process.wait(NODE_TIMEOUT_S)
+        return self.process.wait(TIMEOUT_S)
 
     def run(self, *arguments: str, **settings: Any) -> subprocess.CompletedProcess[str]:
         """Run a raftnode to its end."""
         with tempfile.TemporaryFile("w+") as errors:
             process = self.launch(arguments, settings, stdout=subprocess.DEVNULL, stderr=errors)
             try:
-                code = process.wait(NODE_TIMEOUT_S)
+                code = process.wait(TIMEOUT_S)
             finally:
                 process.kill()
             errors.seek(0)
@@ -128,9 +129,9 @@ def machine() -> Iterator[Machine]:
         machine.close()
 
 
-def write(client: SocketClient, version: int, key: int) -> None:
-    proposal = command(insert(version, key, "x"), client=client)
-    outcome = client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
+def write(client: SocketClient, version: int, key: int, text: str = "x") -> None:
+    proposal = command(insert(version, key, text), client=client, expires_in_ms=600_000)
+    outcome = client.propose(*proposal, timeout_s=TIMEOUT_S)
     assert outcome.verdict.kind is VerdictKind.APPLIED
 
 
@@ -148,17 +149,21 @@ def test_nothing_acknowledged_is_lost_by_kill_9_and_writers_wait(machine):
             acknowledged.append(key)
             key += 1
 
-    thread = threading.Thread(target=writer)
-    thread.start()
-    for _ in range(2):
-        count = len(acknowledged)
-        wait_until(lambda count=count: len(acknowledged) > count + 20, "writes")
-        machine.end(signal.SIGKILL)
-        machine.start()
-    count = len(acknowledged)
-    wait_until(lambda: len(acknowledged) > count, "a write after the restart")
-    enough.set()
-    thread.join(NODE_TIMEOUT_S)
+    def await_writes(count: int) -> None:
+        goal = len(acknowledged) + count
+        wait_until(lambda: len(acknowledged) > goal or writing.done(), "writes")
+
+    with ThreadPoolExecutor(1) as thread:
+        writing = thread.submit(writer)
+        try:
+            for _ in range(2):
+                await_writes(20)
+                machine.end(signal.SIGKILL)
+                machine.start()
+            await_writes(1)
+        finally:
+            enough.set()
+        writing.result()
     assert machine.keys() == acknowledged
 
 
@@ -318,20 +323,22 @@ def test_health_is_503_with_the_reason_while_the_node_cannot_apply(machine):
     version = make_table(client)
     url = machine.url + "/raft/v1/health/ready"
     assert requests.get(url, timeout=NODE_TIMEOUT_S).status_code == 200
-    writer = threading.Thread(target=write, args=(client, version, 1))
-    with closing(sqlite3.connect(machine.database, isolation_level=None)) as intruder:
+
+    def refusal() -> dict[str, str]:
+        answer = requests.get(url, timeout=NODE_TIMEOUT_S)
+        return answer.json() if answer.status_code == 503 else {}
+
+    with (
+        ThreadPoolExecutor(1) as thread,
+        closing(sqlite3.connect(machine.database, TIMEOUT_S, isolation_level=None)) as intruder,
+    ):
         intruder.execute("BEGIN IMMEDIATE")
-        writer.start()
-
-        def refusal() -> dict[str, str] | None:
-            answer = requests.get(url, timeout=NODE_TIMEOUT_S)
-            return answer.json() if answer.status_code == 503 else None
-
-        told = wait_until(refusal, "a node that is not ready")
-        assert "the database's write lock is held by" in told["detail"]
-        assert told["leader"] == "n1", "it leads, and yet is not ready"
-    writer.join(NODE_TIMEOUT_S)
-    wait_until(lambda: refusal() is None, "readiness")
+        writing = thread.submit(write, client, version, 1)
+        reason = "the database's write lock is held by"
+        wait_until(lambda: reason in refusal().get("detail", ""), "a node that is not ready")
+        assert refusal()["leader"] == "n1", "it leads, and yet is not ready"
+    writing.result()
+    wait_until(lambda: not refusal(), "readiness")
 
 
 def test_an_unknown_alias_is_told(machine):
@@ -345,12 +352,13 @@ def test_a_log_that_cannot_be_written_stops_the_node_with_a_message(machine):
     machine.start()
     client = machine.client()
     version = make_table(client)
+    # The limit is below the size of the log, but leaves room for what the raftnode prints.
+    write(client, version, 0, "x" * 100_000)
     assert machine.process is not None
-    limit = subprocess.run(["prlimit", f"--pid={machine.process.pid}", "--fsize=1024"], check=False)
-    assert limit.returncode == 0
+    subprocess.run(["prlimit", f"--pid={machine.process.pid}", "--fsize=65536"], check=True)
     with pytest.raises(Exception, match=r"may or may not|raftnode"):
         client.propose(*command(insert(version, 1, "x"), client=client), timeout_s=2.0)
-    assert machine.process.wait(NODE_TIMEOUT_S) == 1
+    assert machine.process.wait(TIMEOUT_S) == 1
     assert "The log of group default could not be written" in machine.log()
     machine.start()
     write(machine.client(), version, 2)

@@ -13,6 +13,7 @@ from raftcore.errors import InvariantViolation
 from raftcore.types import Entry, EntryKind, Role
 from raftdjango.node.raft import group_commit
 from raftdjango.node.raft.loop import RaftLoop
+from tests.waiting import await_until
 
 
 class Core:
@@ -204,8 +205,7 @@ async def test_a_change_of_role_is_told(driver):
 async def test_the_timer_fires_when_the_core_wants_it(driver):
     driver.core.due = 0
     await driver.turn()
-    await asyncio.sleep(0.05)
-    assert "timer" in driver.core.heard
+    await await_until(lambda: "timer" in driver.core.heard, "the timer")
 
 
 @on_loop

@@ -20,7 +20,7 @@ from raftdjango.wire.worker_pb2 import Answer, Refusal, Request
 from raftdjango.write_lock.node import LAG_MAX
 from tests.waiting import await_until
 
-LOCK = {"proposal_id": b"token", "stall_timeout_ms": 1000}
+LOCK = {"proposal_id": b"token", "stall_timeout_ms": 600_000}
 
 
 class Replica(Answering):

@@ -15,10 +15,9 @@ def cluster():
     with Cluster(3) as cluster:
         cluster.version = make_table(cluster.form().client("n1"))
         cluster.proposed = set()
-        cluster.settle()
         if cluster.leader() != "n1":
             elect(cluster, "n1")
-            cluster.settle()
+        cluster.settle()
         yield cluster
 
 

@@ -28,7 +28,7 @@ from raftdjango.management import migration_lease
 from raftdjango.management.migration_lease import MigrationLease
 from tests.backend.helpers import elsewhere, raw, together
 from tests.backend.models import Tag
-from tests.node.nodes import wait_until
+from tests.waiting import wait_until
 
 
 def lock_row() -> list[tuple[object, ...]]:

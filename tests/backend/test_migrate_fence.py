@@ -19,7 +19,7 @@ from raftdjango.management import migration_lease
 from raftdjango.management.migration_lease import MigrationLease
 from tests.backend.helpers import elsewhere, raw
 from tests.backend.models import Account, Booking
-from tests.node.nodes import wait_until
+from tests.waiting import wait_until
 
 RECORDED = "SELECT count(*) FROM django_migrations WHERE app = 'sessions'"
 

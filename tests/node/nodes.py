@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 from raftdjango.client import proposal_ids
@@ -20,6 +19,8 @@ from raftdjango.entries import (
 )
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.wire import worker_pb2
+from raftdjango.write_lock.node import REPEAT_S
+from tests.waiting import TIMEOUT_S
 
 GROUP = "default"
 NODE_TIMEOUT_S = 30.0
@@ -67,10 +68,11 @@ def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
 
 def lock(client: SocketClient, token: bytes, *keys: int, **options: Any) -> worker_pb2.LockState:
     """Ask for notes or for the write lock, and stand in the queue until there is an answer."""
-    take, deadline = asking(token, *keys, **options), time.monotonic() + NODE_TIMEOUT_S
-    while (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:
-        assert time.monotonic() < deadline, state.why
-    return state
+    take = asking(token, *keys, **options)
+    for _ in range(int(TIMEOUT_S / REPEAT_S)):  # No clock is read, since it may be a virtual one.
+        if not (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:
+            return state
+    raise AssertionError(state.why)
 
 
 def insert(schema_version: int, key: int, text: str) -> WriteSet:

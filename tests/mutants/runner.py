@@ -107,7 +107,7 @@ def failing_tests(
             suites += (_STORAGE,)
         for suite in suites:
             shutil.copytree(ROOT / "tests" / suite, folder / "tests" / suite, ignore=_CACHES)
-        for file in ("__init__.py", "conftest.py"):
+        for file in ("__init__.py", "conftest.py", "flushing.py", "needs.py"):
             shutil.copy(ROOT / "tests" / file, folder / "tests" / file)
         # None of the project's own settings, among them Django's.
         (folder / "pytest.ini").write_text("[pytest]\n")

@@ -32,6 +32,9 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.node.health.condition import MemberState
+from raftdjango.node.health.reports import unreported
+from raftdjango.node.health.summary import summarize
 from raftdjango.system_tables.schema import stored_outcome
 from raftdjango.testing import injection
 from raftdjango.testing.applier import verify_digest
@@ -237,7 +240,7 @@ class InProcessClient:
         """Return the status of a cluster whose only member is its leader."""
         index = self.refresh(timeout_s=timeout_s)
         member = {"id": "test", "address": "", "role": "leader", "match_index": index, "lag": 0}
-        return {
+        status = {
             "node": "test",
             "cluster_id": None,
             "role": "leader",
@@ -245,8 +248,13 @@ class InProcessClient:
             "leader": "test",
             "commit_index": index,
             "applied_index": index,
-            "members": [{**member, "last_contact_ms": 0}],
+            "members": [
+                unreported(MemberState.UP) | member | {"last_contact_ms": 0, "heard_ms": 0}
+            ],
+            "last_backup": None,
+            "last_comparison": None,
         }
+        return status | {"health": summarize(status)}
 
     def close(self) -> None:
         """End the locks that were taken through this client."""

@@ -45,7 +45,7 @@ def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(
         cluster.worker("n1").call("create_item", "without a folder")
         for name in cluster.names:
             wait_until(
-                lambda n=name: "does not exist" in cluster.status(n)["archive"]["error"], "it"
+                lambda n=name: "does not exist" in cluster.await_status(n)["archive"]["error"], "it"
             )
         # No node knows that a value in this one's file has changed. It is the first to write.
         wrong, _ = cluster.followers()
@@ -56,7 +56,7 @@ def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(
         cluster.start(wrong)
         cluster.await_ready(wrong)
         mounts.pop(wrong).symlink_to(folder)
-        wait_until(lambda: cluster.status(wrong)["differs"], "the comparison for its base")
+        wait_until(lambda: cluster.await_status(wrong)["differs"], "the comparison for its base")
         for path in mounts.values():
             path.symlink_to(folder)
         right = cluster.leader()
@@ -67,8 +67,8 @@ def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(
         assert len(list(timeline.entries(1, last))) == last
         assert timeline.segments[0].machine == wrong
         writer = timeline.bases[0].machine
-        wait_until(lambda: cluster.status(writer)["archive"]["oldest_time"], "its survey")
-        assert "archive: back to 2" in cluster.manage(writer, "raftctl", "status").stdout
+        wait_until(lambda: cluster.await_status(writer)["archive"]["oldest_time"], "its survey")
+        assert "archive: back to 2" in cluster.raftctl(writer, "status")
         cluster.assert_quiet_logs()
 
 
@@ -128,13 +128,13 @@ def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
             return cluster.await_status(name)["health"]["summary"]
 
         wait_until(lambda: "writes missing in the archive. The folder" in summary("n1"), "it")
-        assert not cluster.status("n2")["log_compacted"]
+        assert not cluster.await_status("n2")["log_compacted"]
         cluster.signal(signal.SIGSTOP, "n2", "n3")
         (tmp_path / "away").rename(folder)
         wait_until(lambda: "has a gap there" in cluster.log_of("n1"), "n1 to go on")
         cluster.signal(signal.SIGCONT, "n2", "n3")
         archived(cluster, "n2", folder, first)
-        wait_until(lambda: cluster.status("n2")["log_compacted"], "a compaction")
+        wait_until(lambda: cluster.await_status("n2")["log_compacted"], "a compaction")
         wait_until(lambda: summary("n1").startswith("Healthy"), "health")
         cluster.assert_quiet_logs()
 

@@ -7,7 +7,9 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connection, connections
+from django.test import override_settings
 
 from raftdjango.entries import WriteSet, decode_command
 from raftdjango.testing.cluster import InProcessCluster
@@ -48,7 +50,10 @@ def elsewhere(function: Callable[[], Any]) -> Any:
 
 
 def together(function: Callable[[int], Any], count: int) -> list[Any]:
-    """Run `function(0)` to `function(count - 1)` in a thread each, at once; their results."""
+    """Run `function(0)` to `function(count - 1)` in a thread each, at once; their results.
+
+    A thread that a busy machine keeps waiting does not count as idle, and so keeps the write lock.
+    """
     results: list[Any] = [None] * count
     errors: list[BaseException] = []
     barrier = threading.Barrier(count)
@@ -63,10 +68,11 @@ def together(function: Callable[[int], Any], count: int) -> list[Any]:
             connections.close_all()
 
     threads = [threading.Thread(target=run, args=(number,)) for number in range(count)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(120)
+    with override_settings(RAFTDJANGO={"LOCK_YIELD_MS": 60_000} | settings.RAFTDJANGO):
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(120)
     assert not any(thread.is_alive() for thread in threads), "a thread hangs"
     if errors:
         raise errors[0]

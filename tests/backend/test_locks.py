@@ -18,9 +18,11 @@ from raftdjango.exceptions import LockLost, LockNotAcquired, TransactionConflict
 from raftdjango.locks import HeldLock, leader_only, lock
 from raftdjango.models import LockPlace, NamedLock
 from raftdjango.testing.cluster import InProcessClient
-from tests.backend.block_support import overtaken
+from raftdjango.transaction import transaction_mode
+from tests.backend.block_support import overtaken, until_wanted
 from tests.backend.helpers import elsewhere, together
 from tests.backend.models import Account
+from tests.waiting import TIMEOUT_S, wait_until
 
 
 def place(name: str = "report", lease_s: float = 15.0) -> HeldLock:
@@ -71,7 +73,7 @@ class TestQueue(TransactionTestCase):
     def test_a_place_that_is_not_renewed_is_removed(self) -> None:
         began = time.monotonic()
         dead = place(lease_s=0.2)
-        with lock("report", timeout=5) as held:
+        with lock("report", timeout=TIMEOUT_S) as held:
             assert time.monotonic() - began >= 0.2
             assert held.token > dead.token
             with pytest.raises(LockLost):
@@ -85,8 +87,11 @@ class TestQueue(TransactionTestCase):
             assert LockPlace.objects.count() == 1
 
     def test_a_renewed_place_stays(self) -> None:
-        with lock("report", lease=0.3):
-            time.sleep(0.6)
+        # The test moves the cluster's time, so that a late renewal cannot let the lease end.
+        clock = mock.Mock(return_value=HeldLock("", using="default", lease_s=0)._now_ms())
+        with mock.patch.object(HeldLock, "_now_ms", clock), lock("report", lease=0.3):
+            clock.return_value += 600
+            wait_until(LockPlace.objects.filter(renewed_ms=clock()).exists, "a renewal")
             with pytest.raises(LockNotAcquired), lock("report", timeout=0.1):
                 pytest.fail("the lease ended under its holder")
 
@@ -185,12 +190,12 @@ class TestConfirm(TransactionTestCase):
     def test_a_renewal_waits_for_the_block(self) -> None:
         held = place()
         renewing = threading.Thread(target=lambda: elsewhere(held.renew))
-        with transaction.atomic():
+        with transaction_mode("IMMEDIATE", timeout=TIMEOUT_S), transaction.atomic():
             Account.objects.create(name="in time")
             held.confirm()
             renewing.start()
-            time.sleep(0.1)
-        renewing.join(10)
+            until_wanted()
+        renewing.join(TIMEOUT_S)
         assert Account.objects.exists()
         assert not held.lost
 

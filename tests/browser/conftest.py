@@ -17,6 +17,7 @@ from demo_site.layout import Layout
 from tests.demo.ports import free_layout
 from tests.harness import ROOT
 from tests.needs import find
+from tests.waiting import TIMEOUT_S
 
 ARTIFACTS = ROOT / "artifacts"
 START_TIMEOUT_S = 400
@@ -100,7 +101,7 @@ def new_page(chromium: Any) -> Iterator[Callable[..., Any]]:
             )
             stack.callback(context.close)
             page = context.new_page()
-            page.set_default_timeout(30_000)
+            page.set_default_timeout(TIMEOUT_S * 1000)
             note_errors(page, complaints)
             return page
 

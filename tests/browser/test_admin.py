@@ -40,10 +40,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sites]:
 
 @pytest.fixture
 def sites(running: Sites) -> Sites:
-    def is_healthy(name: str) -> bool:
-        return running.status(name).get("health", {}).get("summary") == HEALTHY
-
-    wait_until(lambda: all(map(is_healthy, running.names)), "a healthy cluster")
+    running.settle(*running.names)
     return running
 
 
@@ -107,9 +104,10 @@ def member(page: Any, name: str, state: str = "") -> Any:
     return card
 
 
-def summary(page: Any, state: str) -> str:
-    """Wait, without a reload, for this health, and return the sentence."""
-    return str(page.locator(f".raft-health.raft-{state} .raft-summary").text_content())
+def await_summary(page: Any, state: str, words: str) -> None:
+    """Wait, without a reload, for this health with these words in its sentence."""
+    sentence = page.locator(f".raft-health.raft-{state} .raft-summary")
+    wait_until(lambda: words in sentence.text_content(), f"{words!r} in the summary")
 
 
 def await_healthy(*pages: Any) -> None:
@@ -214,7 +212,8 @@ def test_actions_by_keyboard(sites: Sites, open_page: Open, look: Look) -> None:
 
 
 def test_a_killed_leader(sites: Sites, open_page: Open, look: Look) -> None:
-    leader, (other, _) = sites.leader(), sites.followers()
+    leader = sites.leader()
+    other = next(name for name in sites.names if name != leader)
     page = open_page(other)
     sites.kill(leader)
     try:
@@ -230,7 +229,7 @@ def test_a_killed_leader(sites: Sites, open_page: Open, look: Look) -> None:
         own.wait_for_selector("text=Site administration")
         assert own.goto(sites.page(leader)).status == 200
         member(own, leader, "down")
-        assert f"Degraded: {leader} is down." in summary(own, "degraded")
+        await_summary(own, "degraded", f"Degraded: {leader} is down.")
         look(own, "killed-here")
     finally:
         sites.start(leader)
@@ -238,13 +237,14 @@ def test_a_killed_leader(sites: Sites, open_page: Open, look: Look) -> None:
 
 
 def test_a_partition(sites: Sites, open_page: Open, look: Look) -> None:
-    leader, (alone, other) = sites.leader(), sites.followers()
+    leader = sites.leader()
+    alone, other = (name for name in sites.names if name != leader)
     inside, outside = open_page(leader), open_page(alone)
     sites.links.cut([(alone, leader), (alone, other)])
     try:
         member(inside, alone, "down")
-        assert alone in summary(inside, "degraded")
-        assert "out of reach" in summary(outside, "read-only")
+        await_summary(inside, "degraded", alone)
+        await_summary(outside, "read-only", "out of reach")
         look(outside, "partition")
     finally:
         sites.links.heal()
@@ -280,7 +280,7 @@ def test_a_full_disk(sites: Sites, open_page: Open, look: Look) -> None:
         card = member(page, full, "not-ready")
         assert "the disk is full" in card.inner_text()
         card.get_by_text("0 bytes").wait_for()
-        assert "disk" in summary(page, "degraded")
+        await_summary(page, "degraded", "disk")
         look(page, "full-disk")
     finally:
         marker.unlink()
@@ -297,7 +297,7 @@ def test_a_lost_majority(sites: Sites, open_page: Open, look: Look) -> None:
         look(page, "no-majority")
 
         sites.kill("n1")
-        assert "manage.py raftnode" in summary(page, "down")
+        await_summary(page, "down", "manage.py raftnode")
         assert page.locator(".raft-member").count() == 3
         look(page, "all-down")
         page.click("[data-key=backup]")

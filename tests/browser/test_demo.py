@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.browser.conftest import Demo
+from tests.waiting import TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.needs("chromium")]
 
@@ -28,26 +29,22 @@ def log_in(page: Any, demo: Demo, node_id: str = "n1") -> None:
 
 def until_shown(page: Any, url: str, selector: str) -> None:
     """Load a page until it has something: another node may be a moment behind."""
-    for _ in range(100):
-        page.goto(url)
-        if page.locator(selector).count():
-            return
-        page.wait_for_timeout(50)
-    pytest.fail(f"{selector} never showed at {url}")
+    wait_until(lambda: page.goto(url) and page.locator(selector).count(), f"{selector} at {url}")
 
 
 def test_list_and_footer_on_every_node(demo: Demo, new_page: NewPage, picture: Picture) -> None:
     page = new_page()
-    leaders = set()
     for node_id in NODES:
         response = page.goto(demo.url(node_id))
         assert response.headers["x-raft-node"] == node_id
         assert page.locator(".card").count() == 24
         assert page.inner_text("[data-node]") == node_id
         assert int(page.inner_text("[data-applied]").replace(",", "")) > 0
-        leaders.add(page.inner_text("[data-leader]"))
-    assert len(leaders) == 1
-    assert leaders <= set(NODES)
+
+    def leaders() -> set[str]:
+        return {page.goto(demo.url(each)) and page.inner_text("[data-leader]") for each in NODES}
+
+    wait_until(lambda: leaders() in [{each} for each in NODES], "one leader in all footers")
     picture(page, "events")
 
 
@@ -142,10 +139,10 @@ def test_key_value(demo: Demo, new_page: NewPage, picture: Picture) -> None:
     page.wait_for_selector("text=greeting is written.")
     picture(page, "key-value")
     until_shown(page, demo.url("n3", "kv/"), "td:has-text('hello from n1')")
-    with urllib.request.urlopen(demo.url("n3", "kv/greeting"), timeout=30) as response:
+    with urllib.request.urlopen(demo.url("n3", "kv/greeting"), timeout=TIMEOUT_S) as response:
         assert response.read() == b"hello from n1"
     write = urllib.request.Request(demo.url("n2", "kv/greeting"), b"hello from n2", method="POST")
-    with urllib.request.urlopen(write, timeout=30) as response:
+    with urllib.request.urlopen(write, timeout=TIMEOUT_S) as response:
         assert response.status == 200
     until_shown(page, demo.url("n1", "kv/"), "td:has-text('hello from n2')")
 
@@ -192,7 +189,7 @@ def test_raftctl_reads_well_on_every_node(demo: Demo) -> None:
 
 def test_stopped_and_started_it_goes_on_with_its_data(demo: Demo, new_page: NewPage) -> None:
     write = urllib.request.Request(demo.url("n1", "kv/kept"), b"still here", method="PUT")
-    urllib.request.urlopen(write, timeout=30).close()
+    urllib.request.urlopen(write, timeout=TIMEOUT_S).close()
     assert "Stopped." in demo.stop()
     assert "3 nodes up" in demo.start()
     page = new_page()

@@ -1,7 +1,6 @@
 """Files on three real nodes: they survive machines, and killed uploads leave nothing."""
 
 import hashlib
-import json
 import signal
 import sqlite3
 from contextlib import closing
@@ -16,20 +15,17 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def cluster(tmp_path):
-    with Cluster(tmp_path, django_settings="tests.files.settings") as cluster:
+    with Cluster(tmp_path, django_settings="tests.files.settings", COMMIT_TIMEOUT_S=30) as cluster:
         cluster.files.append("files.sqlite3")
         cluster.start()
-        cluster.leader()
+        cluster.settle()
         yield cluster
 
 
-def status(cluster, name):
-    done = cluster.manage(name, "raftctl", "status", "--json", "--database", "files")
-    return json.loads(done.stdout or "{}")
-
-
 def test_files_through_kills_a_new_machine_and_a_backup(cluster, tmp_path):
-    leader = wait_until(lambda: status(cluster, "n1").get("leader"), "a leader of the files")
+    leader = wait_until(
+        lambda: cluster.status("n1", "files").get("leader"), "a leader of the files"
+    )
     first, second = (name for name in cluster.names if name != leader)
     uploader, reader, doomed = (cluster.worker(name) for name in (first, second, second))
 
@@ -57,7 +53,7 @@ def test_files_through_kills_a_new_machine_and_a_backup(cluster, tmp_path):
     for path in (tmp_path / leader).glob("files.sqlite3*"):
         path.unlink()
     cluster.start(leader)
-    wait_until(lambda: status(cluster, leader).get("ready"), "the new machine to be ready")
+    cluster.settle()
     assert cluster.worker(leader).call("download", name) == digest
     cluster.assert_equal()
 

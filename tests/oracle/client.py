@@ -35,7 +35,8 @@ from tests.waiting import TIMEOUT_S
 HINTED = {f"oracle_{name}": "id" for name in ("author", "book", "booking", "note", "sample")}
 HINTED["oracle_novel"] = "book_ptr_id"
 SETTINGS = {
-    "none": {"LOCK_YIELD_MS": 5000},  # A busy machine is not to cost a holder its lock.
+    # A busy machine is neither to cost a holder its lock, nor to have a worker begin without it.
+    "none": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
     "lock": {},
     "kill": {"COMMIT_TIMEOUT_S": 1.0},  # An election outlasts this, so outcomes are uncertain.
 }

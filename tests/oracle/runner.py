@@ -79,7 +79,7 @@ class Run:
         round_ = Round(f"{self.seed}-{next(self._numbers)}", mode, faults, seconds, mistake)
         folder = self.folder / round_.name
         folder.mkdir()
-        term, until = self._term(), time.monotonic() + seconds
+        stalls, until = self._stalls(), time.monotonic() + seconds
         with ThreadPoolExecutor(len(self._clients)) as threads:
             working = [
                 threads.submit(self._work, number, round_, folder, until)
@@ -89,8 +89,7 @@ class Run:
                 self._strike(seconds)
             for each in working:
                 each.result()
-        # On a busy machine, an election can come by itself.
-        is_calm = faults == "none" and self._term() == term
+        is_calm = faults == "none" and self._stalls() == stalls
         records = self._settle(folder)
         (self.folder / BEFORE).rename(folder / BEFORE)
         arguments = [str(folder), vars(round_), is_calm, str(self.folder / BEFORE)]
@@ -103,14 +102,18 @@ class Run:
             rmtree(folder)
         return wrong
 
-    def _term(self) -> int:
-        """Return a number that rises with each election, and when a replica changes its source."""
+    def _stalls(self) -> tuple[int, int]:
+        """Return what changes when a node has stalled, so that a transaction may lose its lock.
+
+        That shows as an election, as a lock that has timed out, or as a replica's new source.
+        """
         cluster = self.cluster
-        term = cluster.await_status(cluster.leader())["term"]
+        status = cluster.await_status(cluster.leader())
+        term = status["term"]
         for name in cluster.replicas:
             cluster.await_ready(name)
             term += cluster.log_of(name).count(": following ")
-        return term
+        return term, status["turns"]["timed_out"]
 
     def _work(self, number: int, round_: Round, folder: Path, until: float) -> None:
         """Keep one client at work; one that was killed is followed by a new process."""

@@ -22,7 +22,7 @@ PATIENT = "--timeout=60"
 
 
 def statuses(cluster: Cluster, name: str) -> dict[str, Any]:
-    return json.loads(cluster.raftctl(name, "status", PATIENT, "--all", "--json"))
+    return json.loads(cluster.raftctl(name, "status", "--all", "--json"))
 
 
 def migrate(cluster: Cluster) -> str:
@@ -54,7 +54,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         for name in cluster.names:
             (folder / name / "count").write_text("2")
         cluster.start()
-        cluster.leader()
+        cluster.settle()
         migrate(cluster)
         cluster.assert_equal()
         yield cluster
@@ -63,6 +63,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(running: Cluster) -> Iterator[Cluster]:
+    running.settle()
     yield running
     running.dismiss_workers()
     running.assert_equal()
@@ -97,10 +98,8 @@ def test_a_replica_serves_all_shards(cluster: Cluster) -> None:
     cluster.add_replica("r1", follow="n1", start=False)
     (cluster.folder / "r1" / "count").write_text((cluster.folder / "n1" / "count").read_text())
     cluster.start("r1")
-    cluster.await_ready("r1")
-    wait_until(
-        lambda: all(each["ready"] for each in statuses(cluster, "r1").values()), "all its copies"
-    )
+    cluster.settle()
+    assert all(each["ready"] for each in statuses(cluster, "r1").values())
     replica = cluster.worker("r1")
     homes = replica.call("order", *keys)
     assert homes[:1] == known
@@ -118,13 +117,9 @@ def test_a_user_sees_their_writes_to_all_shards(cluster: Cluster) -> None:
 
 def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
     (alias,) = cluster.worker("n1").call("order", "saved")
-    rows = [
-        line.split()[0] for line in cluster.raftctl("n1", "status", PATIENT).splitlines() if line
-    ]
+    rows = [line.split()[0] for line in cluster.raftctl("n1", "status").splitlines() if line]
     assert [each for each in rows if each in ALIASES] == ALIASES
-    written = json.loads(
-        cluster.raftctl("n1", "backup", PATIENT, str(tmp_path / "all"), "--all", "--json")
-    )
+    written = json.loads(cluster.raftctl("n1", "backup", str(tmp_path / "all"), "--all", "--json"))
     assert set(written) >= set(ALIASES)
     assert list(written)[-1] == "shard_keys"
     nightly = cluster.worker("n2").call("nightly_backup", str(tmp_path))
@@ -176,7 +171,7 @@ def test_restore_of_all(cluster: Cluster, tmp_path: Path) -> None:
 
     worker = cluster.worker("n1")
     (home,) = worker.call("order", "kept")
-    cluster.raftctl("n1", "backup", PATIENT, str(tmp_path), "--all")
+    cluster.raftctl("n1", "backup", str(tmp_path), "--all")
     later = worker.call("order", "kept", "later")[1]
     (tmp_path / "files.sqlite3").rename(tmp_path / "away")
     refuses("Database files: ")
@@ -196,7 +191,7 @@ def test_restore_of_all(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_the_leader_is_killed_and_comes_back_behind(cluster: Cluster) -> None:
-    leader = wait_until(lambda: statuses(cluster, "n1")["shard_keys"]["leader"], "a leader")
+    leader = wait_until(lambda: cluster.status("n1", "shard_keys").get("leader"), "a leader")
     workers = [cluster.worker(name) for name in cluster.names if name != leader]
     behind = cluster.worker(leader)
     known = behind.call("order", "known")
@@ -225,8 +220,8 @@ def test_the_count_grows(cluster: Cluster) -> None:
     wait_until(lambda: is_ready(cluster, "n1"), "n1 to be ready while n2 is down")
     restart(cluster, "n2", count=3)
     restart(cluster, "n3", count=3)
-    wait_until(lambda: statuses(cluster, "n1")["shard_2"]["ready"], "n1 to serve shard_2")
     cluster.files.append("shard_2.sqlite3")
+    cluster.settle()
     new = cluster.worker("n1")
     assert new.call("order", "before migrate") != ["shard_2"]
     assert "Database shard_2:" in migrate(cluster)

@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.harness import STEADY
 from tests.tasks.brokers import Redis
 from tests.tasks.machines import Machines
 
@@ -17,7 +18,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     folder = tmp_path_factory.mktemp("machines")
     with (
         closing(Redis(folder / "redis")) as broker,
-        Machines(folder, broker, COMMIT_TIMEOUT_S=30) as machines,
+        Machines(folder, broker, COMMIT_TIMEOUT_S=30, **STEADY) as machines,
     ):
         broker.start()
         machines.start_and_migrate()

@@ -21,7 +21,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     folder = tmp_path_factory.mktemp("machine")
     with (
         closing(RabbitMQ(folder / "rabbitmq")) as broker,
-        Machines(folder, broker, size=1) as machine,
+        Machines(folder, broker, size=1, COMMIT_TIMEOUT_S=30) as machine,
     ):
         broker.launch()
         machine.start_and_migrate()

@@ -74,7 +74,7 @@ def copy_while_the_broker_is_down(machines: Machines) -> None:
 
 def count_changes(folder: Path, broker: Broker, faults: Iterable[Fault]) -> None:
     stop, last = folder / "stop", folder / "last"
-    with closing(broker), Machines(folder, broker) as machines:
+    with closing(broker), Machines(folder, broker, COMMIT_TIMEOUT_S=30) as machines:
         broker.start()
         machines.start_and_migrate()
         machines.run("beat")

@@ -120,6 +120,7 @@ class Choice:
         self._is_silent = False
         self._sound_at = 0.0
         """When the source last had no problem, or became the source."""
+        self._patience_s = PATIENCE_S
         self._stamp = 0
         self._holds_stamp = False
         """Whether the stamp stays as it is, so that the stamp of a better source can pass it."""
@@ -252,6 +253,9 @@ class Choice:
         self._hear_source(answer, now)
 
     def _hear_source(self, answer: Answer, now: float) -> None:
+        if not self._answer.problem or answer.name != self._answer.name:
+            # A source that moves up to end its problem must not lose the time to catch up by that.
+            self._patience_s = PATIENCE_S * (1 + len(answer.path))
         self._answer, self._is_silent = answer, False
         if not self._holds_stamp:
             self._stamp = answer.stamp - 1
@@ -270,7 +274,7 @@ class Choice:
         if not self._hears_source:
             return Aim.FEED
         if above.problem:
-            return Aim.FEED if now - self._sound_at >= PATIENCE_S * (1 + len(above.path)) else None
+            return Aim.FEED if now - self._sound_at >= self._patience_s else None
         if self._facts().problem:  # A move would end the copy that it fetches.
             return None
         if not above.has_place:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from django.db import transaction
+from django.db import connection, transaction
 
 from raftdjango.consistency import at_least, bounded, last_write, linearizable
 from raftdjango.events import Watch, watch
@@ -14,8 +14,14 @@ from raftdjango.transaction import atomic_retry
 from tests.cluster.project.models import Item, Tag
 from tests.cluster.scripts import *  # noqa: F403
 from tests.cluster.scripts import items
-from tests.cluster.stuck import execute, has_table, make_table  # noqa: F401
-from tests.waiting import TIMEOUT_S, wait_until
+from tests.waiting import TIMEOUT_S
+
+
+def make_table(name: str) -> list[str]:
+    """Create a table, and return the tables that this machine then has."""
+    with connection.schema_editor() as editor:
+        editor.execute(f'CREATE TABLE "{name}" (id integer PRIMARY KEY)')
+    return connection.introspection.table_names()
 
 
 def write_with_index(name: str) -> int:
@@ -42,34 +48,11 @@ def count_under_named_lock(name: str, times: int) -> None:
             Item.objects.filter(name=name).update(value=Item.objects.get(name=name).value + 1)
 
 
-def hold_row(name: str, held_file: str) -> None:
-    """Lock a row, make the file, and wait until it is removed."""
-    with transaction.atomic():
-        Item.objects.select_for_update(nowait=True).get(name=name)
-        Path(held_file).touch()
-        wait_until(lambda: not Path(held_file).exists(), "the test to let it go on")
-
-
-def unlocked_rows(prefix: str) -> list[str]:
-    with transaction.atomic():
-        rows = Item.objects.select_for_update(skip_locked=True).filter(name__startswith=prefix)
-        return [row.name for row in rows]
-
-
 @atomic_retry(attempts=50)
 def increment(name: str) -> None:
-    item = Item.objects.get(name=name)
+    item = Item.objects.select_for_update().get(name=name)
     item.value += 1
     item.save()
-
-
-def increment_until(stop_file: str, name: str) -> int:
-    """Add one to a row in transactions. Return how often that was acknowledged."""
-    done = 0
-    while not Path(stop_file).exists():
-        increment(name)
-        done += 1
-    return done
 
 
 def next_change(watching_file: str) -> list[Any]:

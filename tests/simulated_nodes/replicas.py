@@ -1,43 +1,58 @@
 """Replicas that choose their sources with the product's `Choice`, but have no database.
 
 A replica's data is one number, its applied index. With each answer of its source it takes that
-source's index, or begins a copy if the source no longer has the entries that it needs.
+source's index, or begins a copy if the source no longer has the entries that it needs. They
+are for trees of dozens and hundreds; `Cluster.add_replica` adds a whole one.
 """
 
 from __future__ import annotations
 
 import math
-import random
 from collections import Counter
-from typing import Protocol
 
 from raftdjango.node.tree.choice import Choice, Facts
 from raftdjango.node.tree.places import ANSWER_S
 from raftdjango.wire.tree_pb2 import Answer
-from tests.simulated_nodes.clockwork import Loop, Violation
+from tests.simulated_nodes.clockwork import Violation
+from tests.simulated_nodes.machine import GROUP, Machine
 
 ENTRIES_KEPT = 300
 COPY_S = (0.5, 3.0)
 LATENCY_S = (0.001, 0.04)
 
 
-class Node(Protocol):
-    """A member or a replica, as a replica meets it."""
+class Member:
+    """A machine of the cluster, as replicas meet it."""
 
-    name: str
-    is_up: bool
-    hangs: bool
-    applied_index: int
+    def __init__(self, machine: Machine) -> None:
+        self._machine, self.name = machine, machine.name
+        self.asked_as_leader = 0
 
-    def answer(self, data: bytes) -> bytes: ...
+    @property
+    def is_up(self) -> bool:
+        return self._machine.serves
+
+    @property
+    def hangs(self) -> bool:
+        return self._machine.process.paused
+
+    @property
+    def applied_index(self) -> int:
+        return self._machine.node.groups[GROUP].state.applied_index
+
+    def answer(self, data: bytes) -> bytes:
+        group = self._machine.node.groups[GROUP]
+        self.asked_as_leader += group.state.leader == group.state.node_id
+        return self._machine.process.run(group.tree.answer, data)
 
 
 class Fleet:
     """The replicas, and the network between them and to the members."""
 
-    def __init__(self, loop: Loop, rng: random.Random) -> None:
-        self.loop, self.rng = loop, rng
-        self.nodes: dict[str, Node] = {}
+    def __init__(self, cluster) -> None:
+        self.loop, self.rng = cluster.loop, cluster.rng_of("replicas")
+        self.members = [Member(cluster[name]) for name in cluster.names]
+        self.nodes: dict[str, Node] = {f"http://{each.name}": each for each in self.members}
         """Who answers at a URL."""
         self.replicas: list[Replica] = []
         self.cut_off: set[str] = set()
@@ -58,6 +73,11 @@ class Fleet:
     @property
     def running(self) -> list[Replica]:
         return [each for each in self.replicas if each.is_up]
+
+    @property
+    def asked_leader(self) -> int:
+        """How many reports and questions have reached a member while it led."""
+        return sum(member.asked_as_leader for member in self.members)
 
     def reaches(self, one: Node, other: Node) -> bool:
         return (one.name in self.cut_off) == (other.name in self.cut_off)
@@ -203,3 +223,6 @@ class Replica:
         elif self.now >= self._copied_at:
             self.applied_index, self._copied_at = source.applied_index, math.inf
             self._first_index, self._members = self.applied_index + 1, dict(answer.members)
+
+
+Node = Member | Replica

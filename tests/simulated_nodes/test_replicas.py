@@ -1,275 +1,295 @@
-"""Replicas choose their sources well: single cases, and a thousand under random faults."""
+"""Replicas choose their sources well: single cases, and a thousand under random faults.
+
+The members are whole raftnodes. So are the replicas, unless a case takes the light ones of `fleet`.
+"""
 
 from __future__ import annotations
 
-import random
+import itertools
 import subprocess
 import sys
-from types import SimpleNamespace
+from collections import Counter
 
 import pytest
 
 from raftdjango.node.tree.branches import LISTED_MAX
 from raftdjango.node.tree.choice import Choice
-from raftdjango.node.tree.member import MemberTree
 from raftdjango.node.tree.places import PLACES
-from tests.simulated_nodes.clockwork import Loop, Violation
+from tests.node.nodes import make_table, write
+from tests.node.replicas import (
+    add_chain,
+    await_path,
+    compact,
+    copies,
+    not_applying,
+    path,
+    write_long_note,
+)
+from tests.simulated_nodes.clockwork import Violation
+from tests.simulated_nodes.cluster import Cluster
 from tests.simulated_nodes.replicas import Fleet, Replica
+from tests.waiting import wait_until
 
 
-class Member:
-    """A member's part in the tree, without a raftnode around it."""
-
-    def __init__(self, cluster: Cluster, name: str, clock_s: float) -> None:
-        self.name, self.is_up, self.hangs = name, True, False
-        self.condition, self.first_index, self.asked = "up", 1, 0
-        self.state = SimpleNamespace(
-            machine=name,
-            node_id=name,
-            leader="n1",
-            commit_index=10,
-            now=lambda: cluster.now + clock_s,
-        )
-        self.tree = MemberTree(self.state, lambda: self.first_index)
-
-    @property
-    def applied_index(self) -> int:
-        return self.state.commit_index
-
-    def answer(self, data: bytes) -> bytes:
-        self.asked += 1
-        return self.tree.answer(data)
+@pytest.fixture
+def cluster():
+    """Three members, of which `left` and `right` do not lead."""
+    with Cluster(3) as cluster:
+        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.settle()
+        cluster.left, cluster.right = cluster.followers()
+        yield cluster
 
 
-class Cluster(Fleet):
-    """Members whose clocks are days apart, of which n1 leads and commits an entry a second."""
+@pytest.fixture
+def fleet(cluster) -> Fleet:
+    return Fleet(cluster)
 
-    def __init__(self, size: int = 3) -> None:
-        super().__init__(Loop(0), random.Random(0))
-        self.members = {f"n{n}": Member(self, f"n{n}", 1e6 / n) for n in range(1, size + 1)}
-        self.nodes |= {f"http://{name}": member for name, member in self.members.items()}
-        self._tick()
 
-    @property
-    def now(self) -> float:
-        return self.loop.now_s
+def keep_writing(cluster) -> None:
+    """Have an entry committed each second, so that a replica can fall behind."""
 
-    def _tick(self) -> None:
-        members = self.members.values()
-        rows = [
-            {"id": m.name, "address": f"http://{m.name}", "lag": 0}
-            | {"state": m.condition if m.is_up else "down"}
-            for m in members
-        ]
-        for member in members:
-            member.state.commit_index += 1
-            report = member.tree.report({"members": rows})
-            for other in members:
-                if member.is_up and other is not member:
-                    other.tree.receive(member.name, report)
-        self.loop.in_the_world(1.0, self._tick)
+    def work(client) -> None:
+        for key in itertools.count():
+            write(cluster, client, key)
+            cluster.pass_time(1)
 
-    def run(self, seconds: float) -> None:
-        self.loop.run(lambda: False, seconds)
-
-    def chain(self, top: str, *names: str) -> list[Replica]:
-        """Start replicas of which each follows the one before, and wait until they do."""
-        replicas = [self.add(name, to) for to, name in zip((top, *names), names, strict=False)]
-        self.run(10 * len(names))
-        assert way(replicas[-1]) == [top, *names[:-1]]
-        return replicas
-
-    def shown(self) -> dict:
-        return self.members["n1"].tree.facts()
+    cluster.begin(work, cluster.client(cluster.leader()))
 
 
 def way(replica: Replica) -> list[str]:
     return [node.name for node in reversed(replica.way_up())]
 
 
-@pytest.fixture
-def cluster() -> Cluster:
-    return Cluster()
+def problem(cluster, name: str) -> str:
+    return cluster.status(name)["replica"]["problem"]
 
 
-def test_replicas_that_start_together_form_a_tree_and_ask_the_leader_once_each(cluster):
-    replicas = [cluster.add(f"r{n}", "n1") for n in range(100)]
+def moves(cluster, *names: str) -> list[int]:
+    """Return how often each of these whole replicas has begun to follow a node."""
+    return [cluster.log_of(name).count(": following ") for name in names]
+
+
+def shown(cluster) -> dict:
+    return cluster.status(cluster.leader())["replicas"]
+
+
+def test_replicas_that_start_together_form_a_tree_and_ask_the_leader_once_each(cluster, fleet):
+    leader = cluster.leader()
+    replicas = [fleet.add(f"r{n}", leader) for n in range(100)]
     for _ in range(40):
-        cluster.run(1)
-        assert max(cluster.followers().values()) < 2 * PLACES
-        assert not cluster.followers()["n1"]
+        cluster.pass_time(1)
+        assert max(fleet.followers().values()) < 2 * PLACES
+        assert not fleet.followers()[leader]
     assert not any(replica.choice.problem for replica in replicas)
-    assert max(cluster.followers().values()) == PLACES
+    assert max(fleet.followers().values()) == PLACES
     assert max(len(way(replica)) for replica in replicas) <= 3
-    assert (
-        cluster.members["n1"].asked == cluster.counts["copies"] == cluster.shown()["count"] == 100
-    )
+    assert fleet.asked_leader == fleet.counts["copies"] == shown(cluster)["count"] == 100
 
 
-@pytest.mark.parametrize(
-    ("fault", "seconds"),
-    [
-        pytest.param(lambda cluster, hub: hub.kill(), 2, id="dead"),
-        pytest.param(lambda cluster, hub: setattr(hub, "hangs", True), 6, id="hanging"),
-        pytest.param(lambda cluster, hub: setattr(hub, "is_stuck", True), 16, id="lagging"),
-        pytest.param(lambda cluster, hub: cluster.broken_feeds.add("hub"), 2, id="no entries"),
-    ],
-)
+def dead(cluster, seconds: float):
+    cluster.kill("hub")
+    cluster.pass_time(seconds)
+    yield
+    cluster.start("hub")
+
+
+def hanging(cluster, seconds: float):
+    cluster["hub"].process.paused = True
+    cluster.pass_time(seconds)
+    yield
+    cluster["hub"].process.go_on()
+
+
+def lagging(cluster, seconds: float):
+    with not_applying(cluster, "hub"):
+        cluster.pass_time(seconds)
+        yield
+
+
+@pytest.mark.parametrize(("fault", "seconds"), [(dead, 2), (hanging, 6), (lagging, 16)])
 def test_a_replica_leaves_a_bad_source_with_its_branch_and_returns(cluster, fault, seconds):
-    hub, replica, leaf = cluster.chain("n2", "hub", "r1", "r2")
-    moves = cluster.counts["moves"]
-    fault(cluster, hub)
-    cluster.run(seconds)
-    assert way(leaf) == ["n2", "r1"]
-    assert cluster.counts["moves"] == moves + 1
-    hub.hangs = hub.is_stuck = False
-    cluster.broken_feeds.clear()
-    hub.start()
-    cluster.run(60)
-    assert way(leaf) == ["n2", "hub", "r1"]
-    assert not replica.choice.problem
+    add_chain(cluster, cluster.left, "hub", "r1", "r2")
+    keep_writing(cluster)
+    middle, leaf = moves(cluster, "r1", "r2")
+    for _ in fault(cluster, seconds):
+        assert path(cluster, "r2") in ([cluster.left, "r1"], [cluster.right, "r1"])
+        assert moves(cluster, "r1", "r2") == [middle + 1, leaf]
+    home = [cluster.left, "hub", "r1"]
+    wait_until(lambda: path(cluster, "r2") == home and not problem(cluster, "r1"), "r1", 60)
+
+
+def test_a_replica_leaves_a_source_that_answers_but_gives_no_entries(cluster, fleet):
+    sources = {"hub": cluster.left, "r1": "hub", "r2": "r1"}
+    _, replica, leaf = itertools.starmap(fleet.add, sources.items())
+    cluster.pass_time(30)
+    assert way(leaf) == [cluster.left, "hub", "r1"]
+    before = fleet.counts["moves"]
+    fleet.broken_feeds.add("hub")
+    cluster.pass_time(2)
+    assert (way(leaf), fleet.counts["moves"]) == ([cluster.left, "r1"], before + 1)
+    fleet.broken_feeds.clear()
+    wait_until(lambda: "hub" in way(leaf) and not replica.choice.problem, "r1 to return", 60)
 
 
 def test_replicas_leave_a_member_that_becomes_the_leader_or_is_cut_off_from_it(cluster):
-    _, leaf = cluster.chain("n2", "r1", "r2")
-    for member in cluster.members.values():
-        member.state.leader = "n2"
-    cluster.run(3)
-    top, *rest = way(leaf)
-    assert top != "n2"
-    assert rest == ["r1"]
-    cluster.members[top].condition = "not-ready"
-    cluster.run(7)
-    assert way(leaf) == [*({"n1", "n3"} - {top}), "r1"]
+    for name in (cluster.left, cluster.right):
+        add_chain(cluster, name, f"{name}-top", f"{name}-leaf")
+    cluster.kill(former := cluster.leader())
+    leader = cluster.leader()
+    cluster.start(former).await_ready(former)
+    cluster.pass_time(3)
+    member, *rest = path(cluster, f"{leader}-leaf")
+    assert member != leader
+    assert rest == [f"{leader}-top"]
+    for name in cluster.names:
+        cluster.network.cut_between(member, name)
+    cluster.pass_time(7)
+    assert path(cluster, f"{leader}-leaf") == [*set(cluster.names) - {leader, member}, *rest]
 
 
-def test_a_large_branch_takes_the_place_of_a_small_one(cluster):
-    (top,) = cluster.chain("n3", "top")
+def test_a_large_branch_takes_the_place_of_a_small_one(cluster, fleet):
+    top = fleet.add("top", cluster.right)
+    cluster.pass_time(10)
     for number in range(PLACES):
-        cluster.add(f"small{number}", "n2")
-        cluster.add(f"r{number}", "top")
-    cluster.run(20)
-    cluster.members["n3"].is_up = False
-    cluster.run(20)
-    assert (way(top), cluster.followers()["n2"]) == (["n2"], PLACES)
+        fleet.add(f"small{number}", cluster.left)
+        fleet.add(f"r{number}", "top")
+    cluster.pass_time(20)
+    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.right], PLACES)
+    cluster.kill(cluster.right)
+    cluster.pass_time(20)
+    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.left], PLACES)
 
 
-def test_a_replica_moves_up_to_a_place_that_has_become_free(cluster):
-    replicas = [cluster.add(f"r{n}", "n2") for n in range(PLACES + 1)]
-    cluster.run(40)
+def test_a_replica_moves_up_to_a_place_that_has_become_free(cluster, fleet):
+    replicas = [fleet.add(f"r{n}", cluster.left) for n in range(PLACES + 1)]
+    cluster.pass_time(40)
     (last,) = (replica for replica in replicas if len(way(replica)) == 2)
     next(replica for replica in replicas if replica not in {last, last.source}).kill()
-    cluster.run(10)
-    assert way(last) == ["n2"]
+    cluster.pass_time(10)
+    assert way(last) == [cluster.left]
 
 
-def test_a_hub_that_returns_does_not_go_beneath_the_replicas_that_wait_for_it(cluster):
-    replicas = [cluster.add(f"r{n}", "hub", "n2") for n in range(PLACES)]
-    cluster.run(20)
-    hub = cluster.add("hub", "n2")
-    cluster.run(20)
+def test_a_hub_that_returns_does_not_go_beneath_the_replicas_that_wait_for_it(cluster, fleet):
+    replicas = [fleet.add(f"r{n}", "hub", cluster.left) for n in range(PLACES)]
+    cluster.pass_time(20)
+    hub = fleet.add("hub", cluster.left)
+    cluster.pass_time(20)
+    assert way(hub)
     assert not set(hub.way_up()) & set(replicas)
 
 
 def test_nobody_moves_while_no_member_has_a_leader(cluster):
-    _, leaf = cluster.chain("n2", "r1", "r2")
-    moves = cluster.counts["moves"]
-    for member in cluster.members.values():
-        member.condition, member.state.leader = "not-ready", None
-    cluster.run(60)
-    assert cluster.counts["moves"] == moves
-    assert leaf.choice.problem == "has a source that is not up to date"
+    add_chain(cluster, cluster.left, "r1", "r2")
+    before = moves(cluster, "r1", "r2")
+    cluster.network.cut |= set(itertools.permutations(cluster.names, 2))
+    cluster.pass_time(60)
+    assert moves(cluster, "r1", "r2") == before
+    assert problem(cluster, "r2") == "has a source that is not up to date"
 
 
 def test_a_replica_that_reaches_only_the_leader_follows_it(cluster):
-    cluster.cut_off = {"n2", "n3"}
-    replica = cluster.add("r1", "n1")
-    cluster.run(15)
-    assert (way(replica), replica.choice.problem) == (["n1"], "")
-    cluster.cut_off.clear()
-    cluster.run(30)
-    assert way(replica) in (["n2"], ["n3"])
+    leader = cluster.leader()
+    for name in cluster.followers():
+        cluster.network.cut_between("r1", name)
+    cluster.add_replica("r1", follow=leader)
+    cluster.pass_time(15)
+    assert (path(cluster, "r1"), problem(cluster, "r1")) == ([leader], "")
+    cluster.network.mend()
+    wait_until(lambda: path(cluster, "r1") in ([cluster.left], [cluster.right]), "r1 to move", 30)
 
 
 def test_a_sole_member_feeds_one_replica_which_feeds_the_others():
-    cluster = Cluster(1)
-    for number in range(5):
-        cluster.add(f"r{number}", "n1")
-    cluster.run(20)
-    assert sorted(cluster.followers().values()) == [1, 4]
-    assert cluster.followers()["n1"] == 1
+    with Cluster(1) as cluster:
+        cluster.form()
+        for number in range(5):
+            cluster.add_replica(f"r{number}", follow="n1")
+        cluster.pass_time(20)
+        assert Counter(row["depth"] for row in shown(cluster)["tree"]) == {0: 1, 1: 1, 2: 4}
 
 
-def test_replicas_that_can_feed_nobody_crowd_the_followers(cluster):
-    replicas = [cluster.add(f"r{n}", "n2", feeds=False) for n in range(3 * PLACES)]
-    cluster.run(20)
+def test_replicas_that_can_feed_nobody_crowd_the_followers(cluster, fleet):
+    replicas = [fleet.add(f"r{n}", cluster.left, feeds=False) for n in range(3 * PLACES)]
+    cluster.pass_time(20)
     assert not any(replica.choice.problem for replica in replicas)
-    assert cluster.followers().keys() == {"n2", "n3"}
+    assert fleet.followers().keys() == {cluster.left, cluster.right}
 
 
-def test_a_replica_prefers_a_source_that_spares_it_a_copy(cluster):
-    (replica,) = cluster.chain("n2", "r1")
-    replica.kill()
-    cluster.run(10)
-    cluster.members["n2"].first_index = cluster.members["n2"].applied_index
-    replica.start()
-    cluster.run(30)
-    assert (way(replica), cluster.counts["copies"]) == (["n2"], 1)
+def test_a_replica_prefers_a_source_that_spares_it_a_copy(cluster, monkeypatch):
+    add_chain(cluster, cluster.left, "r1")
+    applied_index = cluster.status("r1")["applied_index"]
+    cluster.kill("r1")
+    for key in range(4):
+        write_long_note(cluster, cluster.left, key)
+    cluster.settle()
+    cluster.kill(cluster.right)  # So it keeps its log.
+    compact(cluster, monkeypatch, cluster.left, beyond=applied_index + 1)
+    cluster.start(cluster.right).settle()
+    cluster.start("r1").await_ready("r1")
+    await_path(cluster, "r1", cluster.left)
+    cluster.settle()
+    assert copies(cluster) == [1]
+    assert "no longer has the entries" not in cluster.log_of("r1")
 
 
-def two_branches_lose_their_members(cluster: Cluster) -> list[Replica]:
-    """Each top was told to follow the other's leaf, which has not heard of the loss yet."""
-    first, second = cluster.add("a", "n2", "d"), cluster.add("c", "n3", "b")
-    cluster.run(10)
-    leaves = [cluster.add("b", "a"), cluster.add("d", "c")]
-    cluster.run(10)
-    for member in cluster.members.values():
-        member.is_up = False
-    for top in (first, second):
+def branches_lose_their_members(cluster, fleet) -> list[Replica]:
+    """In pairs of branches, each top was told to follow the other's leaf.
+
+    The leaves report at different moments, so those of some pair have not heard of the loss yet.
+    """
+    pairs = range(5)
+    tops = [fleet.add(f"a{n}", cluster.left, f"d{n}") for n in pairs]
+    tops += [fleet.add(f"c{n}", cluster.right, f"b{n}") for n in pairs]
+    cluster.pass_time(10)
+    for n in pairs:
+        fleet.add(f"b{n}", f"a{n}")
+        fleet.add(f"d{n}", f"c{n}")
+        cluster.pass_time(1 / len(pairs))
+    cluster.pass_time(10)
+    assert all(len(way(top)) == 1 for top in tops)
+    cluster.kill()
+    for top in tops:
         top.lose_feed()
-    cluster.run(30)
-    return [first, second, *leaves]
+    cluster.pass_time(30)
+    return fleet.replicas
 
 
-def test_branches_that_are_cut_off_form_no_cycle_and_know_it(cluster):
-    replicas = two_branches_lose_their_members(cluster)
+def test_branches_that_are_cut_off_form_no_cycle_and_know_it(cluster, fleet):
+    replicas = branches_lose_their_members(cluster, fleet)
     assert all(replica.choice.problem for replica in replicas)
-    for member in cluster.members.values():
-        member.is_up = True
-    cluster.run(20)
+    cluster.start()
+    cluster.pass_time(20)
     assert not any(replica.choice.problem for replica in replicas)
 
 
-def test_without_stamps_they_would_form_one(cluster, monkeypatch):
+def test_without_stamps_they_would_form_one(cluster, fleet, monkeypatch):
     monkeypatch.setattr(Choice, "_is_above", lambda self, answer: True)
     with pytest.raises(Violation, match="a cycle"):
-        two_branches_lose_their_members(cluster)
+        branches_lose_their_members(cluster, fleet)
 
 
-def test_the_tree_counts_all_lists_those_with_a_problem_and_forgets_the_vanished(cluster):
-    replicas = [cluster.add(f"r{n}", "n2") for n in range(100)]
-    cluster.run(30)
+def test_the_tree_counts_all_lists_those_with_a_problem_and_forgets_the_vanished(cluster, fleet):
+    replicas = [fleet.add(f"r{n}", cluster.left) for n in range(100)]
+    cluster.pass_time(30)
+    keep_writing(cluster)
     deepest = max(replicas, key=lambda replica: len(way(replica)))
     deepest.is_stuck = True
-    cluster.run(15)
-    shown = cluster.shown()
-    assert (shown["count"], shown["behind"]) == (100, 1)
-    assert len(shown["tree"]) <= 2 * (1 + LISTED_MAX)
-    (row,) = (row for row in shown["tree"] if row["problem"])
-    assert (row["id"], row["source"], row["problem"]) == (
-        deepest.name,
-        way(deepest)[-1],
-        "is behind",
-    )
-    assert row["lag"] == shown["lag_max"] > 5
+    cluster.pass_time(15)
+    tree = shown(cluster)
+    assert (tree["count"], tree["behind"]) == (100, 1)
+    assert len(tree["tree"]) <= 2 * (1 + LISTED_MAX)
+    (row,) = (row for row in tree["tree"] if row["problem"])
+    assert (row["id"], row["source"]) == (deepest.name, way(deepest)[-1])
+    assert row["problem"] == "is behind"
+    assert row["lag"] == tree["lag_max"] > 5
     for replica in replicas:
         replica.kill()
-    cluster.run(7)
-    assert cluster.shown() == {"count": 0, "behind": 0, "lag_max": 0, "tree": []}
+    cluster.pass_time(7)
+    assert shown(cluster) == {"count": 0, "behind": 0, "lag_max": 0, "tree": []}
 
 
-def test_garbage_is_no_report(cluster):
-    for node in (cluster.members["n2"], cluster.add("r1", "n2")):
+def test_garbage_is_no_report(fleet):
+    for node in (fleet.members[0], fleet.add("r1", "n2")):
         with pytest.raises(ValueError, match="no report"):
             node.answer(b"\xff\xff")
 

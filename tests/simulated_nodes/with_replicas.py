@@ -28,7 +28,6 @@ from raftdjango.wire.peer_pb2 import MemberReport
 from tests.simulated_nodes import network
 from tests.simulated_nodes.__main__ import tell
 from tests.simulated_nodes.clockwork import PROCESS, START_S, Violation, sleep
-from tests.simulated_nodes.machine import GROUP, Machine
 from tests.simulated_nodes.replicas import Fleet, Replica
 from tests.simulated_nodes.world import CALM_S, Failed, World, quiet
 
@@ -43,31 +42,6 @@ DEPTH_MAX = 7
 HUBS = 3
 
 
-class Member:
-    """A machine of the cluster, as replicas meet it."""
-
-    def __init__(self, machine: Machine) -> None:
-        self._machine, self.name = machine, machine.name
-        self.asked_as_leader = 0
-
-    @property
-    def is_up(self) -> bool:
-        return self._machine.serves
-
-    @property
-    def hangs(self) -> bool:
-        return self._machine.process.paused
-
-    @property
-    def applied_index(self) -> int:
-        return self._machine.node.groups[GROUP].state.applied_index
-
-    def answer(self, data: bytes) -> bytes:
-        group = self._machine.node.groups[GROUP]
-        self.asked_as_leader += group.state.leader == group.state.node_id
-        return self._machine.process.run(group.tree.answer, data)
-
-
 class WorldWithReplicas(World):
     """A run in which replicas come, go and fail, too. They draw on random numbers of their own."""
 
@@ -78,7 +52,6 @@ class WorldWithReplicas(World):
         self.faults = [World._kill, World._restart, World._pause, World._isolate]
         self.is_gentle = self.is_undisturbed = self.has_damage = self.has_strays = False
         self.has_slow_entries = self.has_stuck_entries = False
-        self.fleet = Fleet(self.loop, self.rng_of("replicas"))
         self._count, self._ends_s = replicas, ends_s
         self.messages: list[tuple] = []
         """What the members have sent each other."""
@@ -104,9 +77,8 @@ class WorldWithReplicas(World):
     # -- faults
 
     def _disturb(self) -> None:
-        fleet = self.fleet
-        self.members = [Member(machine) for machine in self.machines]
-        fleet.nodes |= {f"http://{member.name}": member for member in self.members}
+        fleet = self.fleet = Fleet(self)
+        self.members = fleet.members
         self._entrance = fleet.rng.choice(self.members).name
         for _ in range(self._count):
             self.loop.in_the_world(fleet.rng.uniform(0, STARTING_S), self._add_replica)
@@ -185,9 +157,9 @@ class WorldWithReplicas(World):
         deadline_s = self.loop.now_s + CALM_S - 30
         while True:
             if not (why := self._why_unsettled()):
-                asked = self._asked_as_leader()
+                asked = self.fleet.asked_leader
                 sleep(QUIET_S)
-                if self.plan.nodes == 1 or asked == self._asked_as_leader():
+                if self.plan.nodes == 1 or asked == self.fleet.asked_leader:
                     break
                 why = "replicas go on asking the leader"
             if self.loop.now_s > deadline_s:
@@ -195,11 +167,8 @@ class WorldWithReplicas(World):
             sleep(1.0)
         self.coverage.update(self.fleet.counts)
         self.coverage["simulated seconds"] += round(self.loop.now_s - START_S)
-        self.coverage["reports and questions to a leader"] += self._asked_as_leader()
+        self.coverage["reports and questions to a leader"] += self.fleet.asked_leader
         self.coverage[f"runs that end with a depth of {self._depth()}"] += 1
-
-    def _asked_as_leader(self) -> int:
-        return sum(member.asked_as_leader for member in self.members)
 
     def _depth(self) -> int:
         return max(len(replica.way_up()) for replica in self.fleet.running)

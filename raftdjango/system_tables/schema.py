@@ -174,6 +174,13 @@ def stored_outcome(
     return (decode_verdict(rows[0][0]), rows[0][1]) if rows else None
 
 
+def proposal_at(connection: sqlite3.Connection, index: int) -> bytes:
+    """Return the id of the proposal whose stored outcome has this log index, or else b""."""
+    sql = f"SELECT proposal_id FROM main.{OUTCOME} WHERE log_index = ?"
+    rows = fetch_all(connection, sql, (index,))
+    return bytes(rows[0][0]) if rows else b""
+
+
 def project_tables_and_views(connection: sqlite3.Connection) -> list[str]:
     """Return the names of the project's tables and views."""
     return [name for name in names(connection, "table", "view") if is_project_name(name)]

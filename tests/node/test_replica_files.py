@@ -164,6 +164,35 @@ def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
     assert kept_keys(cluster) == [1, *undone]
 
 
+@pytest.mark.parametrize("restarts", [True, False], ids=["restarted", "cut off"])
+def test_another_write_at_the_same_index_term_and_time_is_noticed(cluster, tmp_path, restarts):
+    """Cluster time stands still while no member runs, so the same times come again."""
+
+    def write_at(time_ms: int, key: int) -> list:
+        while (left_ms := time_ms - cluster.client("n1").cluster_time_ms()) > 0:
+            cluster.pass_time(max(left_ms / 2000, 0.0001))
+        write(cluster, cluster.client("n1"), key)
+        return cluster.rows("n1", "SELECT * FROM raftdjango_state")
+
+    cluster.loop.wakes_s = 1e-6  # No thread delays a write into the next millisecond.
+    cluster.stop("n1")
+    image = shutil.copytree(cluster["n1"].folder, tmp_path / "image")
+    cluster.start("n1").settle()
+    time_ms = cluster.client("n1").cluster_time_ms() + 1000
+    state = write_at(time_ms, 2)
+    cluster.settle()
+    cluster.network.isolate("r1")
+    if restarts:
+        cluster.kill("r1")
+    swap_disk(cluster, image)
+    cluster.await_ready("n1")
+    assert write_at(time_ms, 3) == state
+    cluster.network.mend()
+    cluster.start("r1")
+    await_copy(cluster, "its cluster has gone back")
+    assert kept_keys(cluster) == [1, 2]
+
+
 def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
     cluster.stop("n1")
     old = shutil.copytree(cluster["n1"].folder, tmp_path / "old")

@@ -30,7 +30,7 @@ from raftdjango.node.replica.applied import position_of
 from raftdjango.node.startup import APPLIER_LOCK_TIMEOUT_S
 from raftdjango.node.verify.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.sql.integrity import describe, may_be_damage
-from raftdjango.system_tables.schema import AppliedState, read_state
+from raftdjango.system_tables.schema import AppliedState, proposal_at, read_state
 from raftdjango.wire.replica_pb2 import Position
 
 if TYPE_CHECKING:
@@ -48,6 +48,8 @@ logger = logging.getLogger("raftdjango.node")
 JOIN_S = 0.5
 LOCK_WAIT_S = 2.0
 """How long a copy waits for SQLite's write lock before that is logged."""
+MARK_BYTES = 128
+"""So many of the first bytes of a command include its proposal id."""
 RECOVERED = "its cluster was recovered"
 GONE_BACK = "its cluster has gone back to an earlier state"
 """These two texts are stored in the marker file, and `has_forked` reads them after a restart."""
@@ -80,6 +82,8 @@ class ReplicaDatabase:
         self._unapplied: deque[FeedEntry] = deque()
         self.received = Position()
         """The last entry that the database shows, or that waits for the applier."""
+        self.mark = b""
+        """What tells that entry from another at the same position: see `Follow.mark`."""
         self._is_damaged = False
         self._files: list[int | None] = []
         self._check_at = 0.0
@@ -97,6 +101,8 @@ class ReplicaDatabase:
             try:
                 connection = on_error.enter_context(closing(open_database(self.path)))
                 applied = read_state(connection) or AppliedState()
+                index = applied.applied_index
+                self.mark = proposal_at(connection, index) if index else b""
             except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
                 if not may_be_damage(error):
                     why = f"Database file {self.path} cannot be used: {error}"
@@ -155,6 +161,7 @@ class ReplicaDatabase:
             if each.rejection:
                 self._opened[1].gate.reject(each.index, each.rejection)
         self.received = position_of(entries[-1])
+        self.mark = (entries[-1].command or b"")[:MARK_BYTES]
         self._unapplied += entries
         self.runner.put([_log_entry(each) for each in entries])
 

@@ -173,7 +173,8 @@ class Follower:
         if state.needs_copy:
             await self._take_copy(link)
         else:
-            link.send(Frame(follow=Follow(name=state.machine, after=database.received)))
+            follow = Follow(name=state.machine, after=database.received, mark=database.mark)
+            link.send(Frame(follow=follow))
             await link.wait_for(self._admitted)
         if link.ended.done():
             raise SourceLost(link.ended.result())

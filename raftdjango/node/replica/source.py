@@ -203,7 +203,8 @@ class Downlink(Channel):
         except FeedGap:
             self._refuse(SourceFacts.GONE)
             return
-        if (facts := source.facts()).refusal or (has_entries and position != follow.after):
+        is_forked = has_entries and (position != follow.after or self._has_another_command(follow))
+        if (facts := source.facts()).refusal or is_forked:
             self._refuse(SourceFacts.FORKED)
             return
         self._name, self.sent = follow.name, position
@@ -216,6 +217,14 @@ class Downlink(Channel):
         self.send_facts(facts)
         self.send(Frame(entries={"after": position}))
         self.on_clear()
+
+    def _has_another_command(self, follow: Follow) -> bool:
+        """Return whether the replica's last entry is known to be another proposal on this node."""
+        try:
+            entries = self._source.entries.read(follow.after.index - 1) if follow.mark else []
+        except FeedGap:
+            return False
+        return bool(entries) and follow.mark not in (entries[0].command or b"")
 
     async def _refresh(self) -> bool:
         """Make a fresh read, as a worker would. Return whether it has succeeded."""

@@ -8,11 +8,15 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import requests
 
+from raftdjango.api.authentication import find_group
+from raftdjango.api.errors import RequestRefused
 from raftdjango.api.views import JOIN_S
 from raftdjango.node.bootstrap.decisions import PeerRefused
+from raftdjango.node.http.served import REQUEST_KEY
 from raftdjango.node.members.versions import versions
 from raftdjango.node.proposals.pending import NodeRefusal
 from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
@@ -246,6 +250,9 @@ class BlockingCalls:
         # A command calls its own machine's raftnode at the listening address.
         is_local = peer.node_id == me.settings.node_id and peer.url not in network.machines
         machine, group = network.group_at(me.settings.url if is_local else peer.url, name)
+        is_healing = machine and machine.is_up and machine.node and name in machine.node.standbys
+        if is_healing and not network.loses(me.name, machine.name):
+            _refuse_while_healing(machine.node, name)
         if group is None or network.loses(me.name, machine.name):
             sleep(self._timeout_s if group is not None else 0.001)
             raise requests.ConnectionError
@@ -287,6 +294,13 @@ def why_not_at(url: str, process: str, ca_file: str) -> str:
     is_there = machine.node is not None and machine.node.process_id == process
     sleep(network.delay_s())
     return "" if is_there else "another process answers there"
+
+
+def _refuse_while_healing(node, name: str) -> None:
+    try:
+        find_group(SimpleNamespace(META={REQUEST_KEY: SimpleNamespace(node=node)}), name)
+    except RequestRefused as refusal:
+        raise CallRefused(refusal.detail.code, str(refusal.detail)) from refusal
 
 
 def _answer_facts(group, sender, batch, answer) -> None:

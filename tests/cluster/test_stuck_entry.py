@@ -1,112 +1,95 @@
-"""An entry that no node can apply is rejected by all of them alike, and the cluster goes on."""
+"""What workers, `raftctl` and signals do with a raftnode that is stuck on an entry.
+
+How the members of a cluster agree to reject it is in `tests/node/test_stuck_entries.py`.
+"""
 
 from __future__ import annotations
 
 import json
-from contextlib import closing
+import re
+from contextlib import closing, contextmanager
 
 import pytest
+import requests
 
 from raftdjango.entries import Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
-from tests.cluster.test_long_entry import ENDLESS
 from tests.harness import Cluster
 from tests.harness.worker import WorkerError
 from tests.node.nodes import command
-from tests.waiting import wait_until
+from tests.waiting import TIMEOUT_S, wait_until
 
-
-def new_cluster(folder, size=3):
-    settings = "tests.cluster.project.stuck"
-    return Cluster(folder, size, django_settings=settings, COMMIT_TIMEOUT_S=90)
+ENDLESS = (
+    'UPDATE "project_item" SET "name" = \'FROM "a secret"\' WHERE "value" < '
+    "(WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n)"
+)
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    with new_cluster(tmp_path_factory.mktemp("stuck")) as cluster:
+    folder, settings = tmp_path_factory.mktemp("stuck"), "tests.cluster.project.stuck"
+    with Cluster(folder, 1, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
         cluster.start_and_migrate()
-        wait_until(
-            lambda: all(cluster.status(n).get("level", 0) >= 8 for n in cluster.names), "level"
-        )
         yield cluster
         cluster.assert_quiet_logs()
 
 
-def behave(cluster, how, *names):
-    """Have `REVERSE()` hang, fail or die on these nodes, and work on the others."""
-    for name in cluster.names:
-        for file in ("hang", "fail", "die"):
-            (cluster.folder / name / file).unlink(missing_ok=True)
-    for name in names:
-        (cluster.folder / name / how).touch()
+@contextmanager
+def reverse_does(cluster, what):
+    """Have SQL's `REVERSE()` "fail" or "die" in the raftnode."""
+    (file := cluster.folder / "n1" / what).touch()
+    try:
+        yield
+    finally:
+        file.unlink()
 
 
-def stuck_entry(cluster, name, **members):
-    def found():
-        entry = cluster.status(name).get("stuck_entry")
-        return entry if entry and members.items() <= entry["members"].items() else None
-
-    return wait_until(found, f"{name} to report {members}")
-
-
-def test_writes_that_fail_on_all_nodes_are_errors_for_their_callers(shared):
-    first, second, other = (shared.worker(name) for name in shared.names)
-    behave(shared, "fail", *shared.names)
-    first.begin("make_table", "first")
-    second.begin("make_table", "second")
-    other.call("create_item", "beside")
-    for worker in (first, second):
-        assert "Nothing was written, because no node could apply this write" in worker.result()
-    behave(shared, "")
-    assert not other.call("has_table", "first")
-    assert first.call("make_table", "first") == ""
-    assert first.call("items", "beside") == {"beside": 0}
+def test_a_write_that_the_node_cannot_apply_is_an_error_for_its_caller(shared):
+    worker = shared.worker("n1")
+    with reverse_does(shared, "fail"):
+        error = worker.call("make_table", "first")
+    assert "Nothing was written, because no node could apply this write" in error
+    assert not worker.call("has_table", "first")
+    assert worker.call("make_table", "first") == ""
 
 
-def test_an_operator_rejects_an_endless_entry(shared):
-    worker = shared.worker("n2")
+def test_a_node_in_an_endless_entry_answers_stops_and_rejects_it(shared):
+    worker = shared.worker("n1")
     worker.call("create_item", "before")
-    refused = shared.manage("n1", "raftctl", "reject", "--yes")
-    assert (refused.returncode, "not stuck on any entry" in refused.stderr) == (1, True)
-
+    status = shared.await_ready("n1")
+    assert status["long_entry"] is None
     endless = WriteSet(0, (Statement(ENDLESS, (), Pins(bytes(16), "2026-01-01 00:00:00.000")),))
-    with closing(shared.client("n1")) as client:
-        proposal = command(endless, client=client, expires_in_ms=600_000)
-        with pytest.raises(CommitUncertain):
-            client.propose(*proposal, timeout_s=0.5)
-        worker.begin("create_item", "behind")
-        index = stuck_entry(shared, "n3", n1="applying", n2="applying")["index"]
-        assert "manage.py raftctl reject" in shared.raftctl("n3", "status")
+    with closing(shared.client("n1")) as client, pytest.raises(CommitUncertain):
+        client.propose(*command(endless, client=client, expires_in_ms=600_000), timeout_s=1)
 
-        asked = shared.manage("n3", "raftctl", "reject")
-        assert f"Entry {index} (tables: project_item):\n  n1 is still applying it" in asked.stdout
-        assert "Nothing was changed" in asked.stderr
-        assert f"Entry {index} is rejected" in shared.raftctl("n3", "reject", str(index), "--yes")
-        worker.result()
-        assert "an operator rejected it" in client.propose(*proposal, timeout_s=60).verdict.message
+    long = wait_until(lambda: shared.status("n1").get("long_entry"), "the entry's name")
+    index = shared.await_status("n1")["applied_index"] + 1
+    assert (long["index"], long["tables"]) == (index, ["project_item"])
+    logged = f"still applying entry {index} (tables: project_item)"
+    wait_until(lambda: logged in shared.log_of("n1"), "the entry's name in the log")
+    shown = shared.manage("n1", "raftctl", "status", "--timeout=60").stdout
+    assert f"n1 has been applying entry {index} for" in shown
+    assert "manage.py raftctl reject" in shown
+    assert requests.get(f"{shared.urls['n1']}/raft/v1/health/live", timeout=TIMEOUT_S).ok
 
-    shared.assert_equal()
-    shared.kill("n1")
-    shared.lose_database("n1")  # The node meets the entry again.
-    shared.start("n1")
-    shared.await_ready("n1")
-    assert shared.worker("n1").call("items", "be").keys() >= {"before", "behind"}
+    asked = shared.manage("n1", "raftctl", "reject", "--timeout=60")
+    assert f"Entry {index} (tables: project_item):\n  n1 is still applying it" in asked.stdout
+    assert "Nothing was changed" in asked.stderr
+    refused = shared.manage("n1", "raftctl", "reject", "--lost", "n1", "--yes", "--timeout=60")
+    assert (refused.returncode, "n1 is not lost" in refused.stderr) == (1, True)
 
-
-def test_an_entry_that_a_member_has_applied_is_not_rejected(shared):
-    behave(shared, "fail", "n1", "n2")
-    assert shared.worker("n3").call("make_table", "applied") == ""
-    stuck_entry(shared, "n1", n2="failed", n3="applied")
-    refused = shared.manage("n1", "raftctl", "reject", "--yes")
-    assert (refused.returncode, "cannot be rejected: n3 applied it" in refused.stderr) == (1, True)
-    for name in ("n1", "n2"):
-        shared.raftctl(name, "resync", "--yes")
-    behave(shared, "")
+    assert shared.stop("n1") == 0
+    shared.start()
+    wait_until(lambda: shared.status("n1").get("stuck_entry"), "n1 to be stuck again")
+    done = json.loads(shared.raftctl("n1", "reject", str(index), "--yes", "--json"))
+    assert done["rejected"]["index"] == index
+    worker.call("create_item", "behind")
+    assert worker.call("items", "be").keys() == {"before", "behind"}
 
 
 def test_mistakes_that_the_worker_meets_first_do_not_reach_the_nodes(shared):
     worker = shared.worker("n1")
-    rejected = shared.await_status("n1")["rejected_entries"]
+    rejected = shared.await_ready("n1")["rejected_entries"]
     worker.call(
         "execute",
         "CREATE TABLE text (id integer PRIMARY KEY, body)",
@@ -123,34 +106,19 @@ def test_mistakes_that_the_worker_meets_first_do_not_reach_the_nodes(shared):
     assert shared.await_ready("n1")["rejected_entries"] == rejected
 
 
-def test_a_lost_member_is_left_out_only_if_the_operator_says_so(tmp_path):
-    with new_cluster(tmp_path) as cluster:
-        cluster.start_and_migrate()
-        cluster.kill("n3")
-        behave(cluster, "fail", "n1", "n2")
-        worker = cluster.worker("n1").begin("make_table", "stuck")
-        stuck_entry(cluster, "n1", n2="failed", n3="silent")
-        refused = cluster.manage("n1", "raftctl", "reject", "--yes")
-        assert "n3 does not answer, and may have applied it" in refused.stderr
-        done = json.loads(cluster.raftctl("n1", "reject", "--lost", "n3", "--yes", "--json"))
-        assert "MemoryError" in done["rejected"]["error"]
-        worker.result()
-        worker.call("create_item", "after")
-        assert not worker.call("has_table", "stuck")
-        wait_until(lambda: len(cluster.await_status("n1")["members"]) == 2, "n3 to be removed")
-        cluster.assert_equal("n1", "n2")
-
-
-def test_an_entry_that_kills_the_raftnode_can_be_rejected(tmp_path):
-    with new_cluster(tmp_path, size=1) as cluster:
-        cluster.start_and_migrate()
-        behave(cluster, "die", "n1")
-        worker = cluster.worker("n1").begin("make_table", "deadly")
+def test_an_entry_that_kills_the_raftnode_can_be_rejected(shared):
+    with reverse_does(shared, "die"):
+        worker = shared.worker("n1").begin("make_table", "deadly")
         for _ in range(4):
-            assert cluster.nodes["n1"].wait(60) == 9
-            cluster.start()
-        assert "has died 3 times in a row" in stuck_entry(cluster, "n1", n1="failed")["error"]
-        assert "Restarted since the entry came: n1." in cluster.raftctl("n1", "reject", "--yes")
+            assert shared.nodes["n1"].wait(TIMEOUT_S) == 9
+            shared.start()
+        error = wait_until(
+            lambda: (shared.status("n1").get("stuck_entry") or {}).get("error"), "n1 to give up"
+        )
+        assert "has died 3 times in a row" in error
+        said = shared.raftctl("n1", "reject", "--yes")
+        assert "Restarted since the entry came: n1." in said
+        assert re.search(r"Entry \d+ is rejected", said)
         worker.result()
-        worker.call("create_item", "after")
-        assert not worker.call("has_table", "deadly")
+    worker.call("create_item", "after")
+    assert not worker.call("has_table", "deadly")

@@ -52,6 +52,10 @@ def overwrite_page(database: Path, number: int, data: bytes = GARBAGE) -> None:
             write_at(wal, at + FRAME_HEADER_BYTES, data)
 
 
+def overwrite_root(database: Path, table_or_index: str) -> None:
+    overwrite_page(database, root_page(database, table_or_index))
+
+
 def records(log: Path) -> tuple[Path, list[int]]:
     """Return the newest segment with records, the offset of each, and the end of the last."""
     for path in sorted(log.glob("*.wal"), reverse=True):

@@ -1,4 +1,4 @@
-"""The parts of healing, each by itself. `tests/cluster/test_healing.py` has the whole."""
+"""The parts of healing, each by itself. `test_damaged_*.py` have the whole."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.test_compaction import ENOUGH, MIB, wait_for_compaction
+from raftdjango.node.limits import LOG_COMPACT_BYTES
 from tests.harness import applied_index
 from tests.tasks.brokers import Broker, RabbitMQ, Redis
 from tests.tasks.machines import Machines
@@ -62,8 +62,12 @@ def copy_while_the_broker_is_down(machines: Machines) -> None:
     """The entries of unsent changes leave the log, and n3 gets those changes with a snapshot."""
     machines.broker.kill()
     go_on(machines)
-    machines.call("n1", "ballast", ENOUGH * MIB)
-    wait_for_compaction(machines)  # With its whole log, n3 would need no snapshot.
+    machines.call("n1", "ballast", LOG_COMPACT_BYTES * 5 // 4)
+    # With its whole log, n3 would need no snapshot.
+    wait_until(
+        lambda: all(machines.await_status(name)["log_first_index"] > 1 for name in machines.names),
+        "all nodes to compact their logs",
+    )
     copies = machines.log_of("n3").count("Took a copy")
     machines.kill("n3")
     machines.lose_database("n3")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from pathlib import Path
 
 from django.db.backends.sqlite3 import _functions
@@ -17,8 +16,6 @@ _FOLDER = Path(DATABASES["default"]["NAME"]).parent
 
 
 def _reverse(text: str) -> str:
-    while (_FOLDER / "hang").exists():
-        time.sleep(0.02)
     if (_FOLDER / "die").exists():
         os._exit(9)
     if (_FOLDER / "fail").exists():

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.harness import Cluster, encryption
+from tests.harness import STEADY, Cluster, encryption
 from tests.waiting import wait_until
 
 LARGE = 1_300_000
@@ -27,6 +27,8 @@ def test_writes_backup_restore_and_copy(
     bare_cluster: Cluster, proxy: str, edit: Callable[[str], str]
 ) -> None:
     cluster = bare_cluster
+    if edit is without_upgrade:
+        cluster.settings |= STEADY  # A single request gets only one election timeout.
     with encryption.encrypted(cluster, proxy, edit):
         cluster.start()
         follower, other = cluster.followers()

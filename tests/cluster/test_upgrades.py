@@ -12,7 +12,7 @@ from tests.harness import ROOT, Cluster, Worker, WorkerError, releases
 from tests.harness.ports import free_ports
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.history
+pytestmark = pytest.mark.needs("git")
 
 
 @pytest.fixture(scope="module")

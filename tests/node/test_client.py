@@ -66,6 +66,26 @@ def test_a_node_that_dies_with_the_proposal_leaves_doubt(cluster):
         asking.result()
 
 
+def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
+    leader, client = cluster.leader(), cluster.client(cluster.leader())
+    proposal = command(insert(cluster.version, 1, "made"), client=client)
+    cluster.network.lose(lambda sender, to, item: to == leader)
+    asking = cluster.begin(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
+    cluster.pass_time(0.1)
+    cluster.kill(leader)
+    cluster.network.mend()
+    # The next raftnode has another file than the worker, and so refuses it.
+    moved = cluster.database(leader).with_name("moved.sqlite3")
+    for end in ("", "-wal"):
+        shutil.copy(f"{cluster.database(leader)}{end}", f"{moved}{end}")
+    cluster[leader].databases[GROUP] = moved
+    cluster.start(leader)
+    with pytest.raises(CommitUncertain, match="the worker uses database file"):
+        asking.result()
+    cluster.settle()
+    assert cluster.rows(leader) == [(1, "made")]
+
+
 def test_doubt_is_told_without_what_only_one_node_knows(cluster):
     """A node that has taken the proposal is gone, and its successor says that it wrote nothing."""
     refusal = worker_pb2.Refusal(

@@ -5,8 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.harness import STEADY, Cluster
 from tests.waiting import wait_until
+
+pytestmark = pytest.mark.smoke
 
 
 def test_every_kind_of_write_on_every_node_shows_on_the_others(shared: Cluster) -> None:

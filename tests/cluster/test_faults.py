@@ -14,6 +14,7 @@ from tests.waiting import TIMEOUT_S, wait_until
 SETTINGS = STEADY | {"COMMIT_TIMEOUT_S": 120}
 
 
+@pytest.mark.smoke
 def test_no_write_fails_while_raftnodes_get_signals(shared: Cluster, tmp_path: Path) -> None:
     cluster = shared
     writers = Writers(cluster, tmp_path, cluster.names, "signals-")

@@ -16,7 +16,7 @@ COMMITS = {"0.1": "28e3a28", "0.2": "15bfbbd", "0.3": "df9d892"}
 def unpack(release: str, folder: Path) -> Path:
     """Unpack the sources of a release into `folder`, and return the folder for `Cluster.roots`.
 
-    A test that calls this has the marker `history`.
+    A test that calls this has the marker `needs("git")`.
     """
     commit, archive = COMMITS[release], folder / "sources.tar"
     made = subprocess.run(

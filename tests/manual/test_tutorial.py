@@ -112,6 +112,7 @@ def check_output(terminal: Terminal, commands: str, shown: str) -> None:
 
 
 @pytest.mark.cluster
+@pytest.mark.smoke
 def test_the_tutorial(terminal: Terminal) -> None:
     page = (ROOT / "docs/tutorial.md").read_text()
     ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))

@@ -31,6 +31,8 @@ from tests.harness.forked import run_module
 from tests.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
 from tests.waiting import TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.cluster
+
 
 class Machine:
     """A folder with one node's files, and its raftnode."""
@@ -135,6 +137,7 @@ def write(client: SocketClient, version: int, key: int, text: str = "x") -> None
     assert outcome.verdict.kind is VerdictKind.APPLIED
 
 
+@pytest.mark.smoke
 def test_nothing_acknowledged_is_lost_by_kill_9_and_writers_wait(machine):
     machine.start()
     client = machine.client()
@@ -168,6 +171,7 @@ def test_nothing_acknowledged_is_lost_by_kill_9_and_writers_wait(machine):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.smoke
 def test_a_polite_signal_stops_in_good_order(machine, number):
     machine.start()
     write(machine.client(), make_table(machine.client()), 1)
@@ -196,6 +200,7 @@ def test_started_again_it_is_the_same_cluster(machine):
     assert machine.client().status(timeout_s=NODE_TIMEOUT_S)["cluster_id"] == before
 
 
+@pytest.mark.smoke
 def test_a_second_raftnode_on_the_same_directory_is_refused(machine):
     machine.start()
     assert machine.process is not None

@@ -22,7 +22,7 @@ def basic(seed: int) -> list[Lane]:
     """Return the stages that need only Python and make. Long lanes come first."""
     pytest = _pytest(seed)
     return [
-        {"in-process": f"{pytest} -n {PROCESSORS} -m 'not (cluster or needs or slow)'"},
+        {"in-process": f"{pytest} -n {PROCESSORS + 1} -m 'not (cluster or needs or slow)'"},
         {"check": "make check"},
         {"django": f"{PYTHON} -m tests.django_suite"},
         {"clusters-smoke": f"{pytest} -n 2 --dist loadfile -m 'smoke and not (needs or slow)'"},

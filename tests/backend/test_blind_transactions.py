@@ -112,7 +112,7 @@ def locked(read: Callable[[], Any], monkeypatch: pytest.MonkeyPatch) -> set[tupl
     original = WriteLock.take_rows
 
     def take_rows(self: WriteLock, rows: Any, *args: Any, **kwargs: Any) -> Any:
-        seen.update((row.table.removeprefix("backend_"), row.values) for row in rows)
+        seen.update((row.table.removeprefix("backend_"), row.key) for row in rows)
         return original(self, rows, *args, **kwargs)
 
     with monkeypatch.context() as patch, transaction.atomic():

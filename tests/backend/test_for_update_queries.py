@@ -40,7 +40,7 @@ def protected() -> set[tuple[str, Any]]:
     """Tables and keys of the rows that this block has locked so far."""
     locked = connection.replication.transaction.lock._rows
     assert len(keeper().rows) == len(locked)
-    return {(each.table.removeprefix("backend_"), *each.values) for each in locked}
+    return {(each.table.removeprefix("backend_"), *each.key) for each in locked}
 
 
 def all_of(*rows: models.Model) -> set[tuple[str, Any]]:

@@ -243,7 +243,7 @@ def test_packed_rows_are_found_for_their_row_locks():
         Reading.objects.update(number=F("pk"))
         assert connection.replication.capture.read().packed
         rows = changed_rows(connection.replication.capture, 0, {"backend_reading"})
-    assert [row.values for row in rows] == list(Reading.objects.order_by("pk").values_list("pk"))
+    assert [row.key for row in rows] == list(Reading.objects.order_by("pk").values_list("pk"))
 
 
 def test_a_missing_parent_is_found_among_packed_rows():

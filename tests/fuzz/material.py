@@ -30,8 +30,8 @@ from raftcore.messages import (
 )
 
 EXAMPLES = int(os.environ.get("RAFT_FUZZ_EXAMPLES", "400"))
-seeded = settings(derandomize=True, max_examples=EXAMPLES, database=None)
-"""The same bytes in every run; RAFT_FUZZ_EXAMPLES asks for more of them."""
+seeded = settings(max_examples=EXAMPLES, database=None)
+"""The run's seed decides the bytes; RAFT_FUZZ_EXAMPLES asks for more of them."""
 
 T = TypeVar("T")
 

@@ -16,6 +16,8 @@ from tests.harness import Cluster
 from tests.harness.worker import WorkerError
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.cluster
+
 ALIASES = ["default", "shard_keys", "shard_0", "shard_1", "files"]
 PATIENT = "--timeout=60"
 """By default `raftctl` gives a busy raftnode only three seconds."""

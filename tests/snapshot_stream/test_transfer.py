@@ -95,6 +95,4 @@ class Transfer(RuleBasedStateMachine):
 
 
 TestTransfer = Transfer.TestCase
-TestTransfer.settings = settings(
-    derandomize=True, max_examples=150, stateful_step_count=40, database=None
-)
+TestTransfer.settings = settings(max_examples=150, stateful_step_count=40, database=None)

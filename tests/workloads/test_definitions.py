@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from itertools import permutations, product
 
-from hypothesis import given, settings
+from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from tests.workloads.anomalies import find_anomalies, violations
@@ -176,7 +176,8 @@ def test_the_histories_drawn_are_of_all_kinds() -> None:
     """The property test would prove little if all of its histories were good, or all bad."""
     seen: dict[tuple[bool, bool], int] = {}
 
-    @settings(max_examples=500, database=None, derandomize=True)
+    @seed(1)
+    @settings(max_examples=500, database=None)
     @given(tiny_histories())
     def count(drawn: tuple[list[Transaction], Lists]) -> None:
         found = find_anomalies(*drawn)

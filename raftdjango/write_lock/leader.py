@@ -176,6 +176,11 @@ class LockKeeper:
             )
         self._advance()
 
+    def _find_or_add(self, token: bytes, sender: str) -> _Requester:
+        if not self._requesters:  # There may have been no sweep for long, which is no stall.
+            self._swept_at, self._has_stalled = self._host.now(), False
+        return self._requesters.setdefault(token, _Requester(sender, self._host.now()))
+
     def _on_confirmation(self, message: LockMessage, requester: _Requester) -> None:
         """Handle a HOLD or GIVE_UP message for a known transaction."""
         if message.unlocked and message.unlocked >= requester.lock_request:
@@ -212,7 +217,7 @@ class LockKeeper:
                 self._send(self._requesters[self.holder].node_id, notice)
             return
         self._deferred.pop(token, None)
-        requester = self._requesters.setdefault(token, _Requester(sender, self._host.now()))
+        requester = self._find_or_add(token, sender)
         requester.request, requester.answer = message.request, None
         wanted = (
             Wanted(message.wanted)
@@ -257,7 +262,7 @@ class LockKeeper:
     def _on_keep(self, sender: str, message: LockMessage) -> None:
         """Record locks that a node reports as held, unless another transaction has them by now."""
         token, now = message.token, self._host.now()
-        requester = self._requesters.setdefault(token, _Requester(sender, now))
+        requester = self._find_or_add(token, sender)
         if message.rows:
             taken = set(message.taken)
             rows = decode_locked_rows(message.rows)

@@ -16,6 +16,9 @@ class Leader:
     def __init__(self, election_timeout_s: float) -> None:
         self.time = 0.0
         self.keeper = LockKeeper(self, lambda to, message: None, election_timeout_s)
+        self.grant()
+
+    def grant(self) -> None:
         take = LockMessage(token=b"t", kind=LockMessage.TAKE, request=1, holder="a test")
         self.keeper.on_message("n2", take)
 
@@ -46,3 +49,14 @@ def test_a_leader_that_stood_still_reads_the_confirmations_first():
 
 def test_a_leader_that_is_always_late_still_ends_the_locks_of_a_silent_node():
     assert not Leader(1).holds_after(1, 1)
+
+
+@pytest.mark.parametrize(("earlier_s", "sweeps_s"), [((), (0.05, 0.96)), ((0.5,), (1.01,))])
+def test_a_time_without_locks_does_not_count_as_a_stall(earlier_s, sweeps_s):
+    """The node does not sweep a keeper that has nothing to look after."""
+    leader = Leader(1)
+    assert leader.holds_after(*earlier_s)
+    leader.keeper.on_message("n2", LockMessage(token=b"t", kind=LockMessage.END))
+    leader.time += 60
+    leader.grant()
+    assert leader.holds_after(*sweeps_s)

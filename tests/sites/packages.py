@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.sources import CACHE, _pip
+from tests.sources import CACHE, _pip, _publish
 
 # Django and what else the tests have already are not named, and neither is what the sites never import.
 PACKAGES = """
@@ -16,7 +16,7 @@ PACKAGES = """
     wagtail==7.1.3 anyascii==0.3.3 beautifulsoup4==4.15.0 defusedxml==0.7.1 django-filter==26.2
     django-modelcluster==6.5.1 django-permissionedforms==0.1 django-taggit==6.1.0 django-tasks==0.8.1
     django-treebeard==4.8.0 draftjs_exporter==5.2.0 et_xmlfile==2.0.0 filetype==1.2.0 laces==0.1.2
-    openpyxl==3.1.5 pillow==11.3.0 soupsieve==4.1.6 telepath==0.3.1 Willow==1.12.0
+    openpyxl==3.1.5 pillow==11.3.0 soupsieve==2.10 telepath==0.3.1 Willow==1.12.0
 
     django-mptt==0.25.0 django-js-asset==5.0.0
 
@@ -36,6 +36,5 @@ def installed() -> Path:
         with tempfile.TemporaryDirectory(dir=target.parent) as temporary:
             folder = Path(temporary) / "packages"
             _pip("install", "--no-deps", "--no-compile", f"--target={folder}", *PACKAGES.split())
-            if not target.exists():
-                folder.rename(target)
+            _publish(folder, target)
     return target

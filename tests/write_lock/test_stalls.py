@@ -1,4 +1,4 @@
-"""A raftnode that stands still for less than the election timeout costs no holder its lock."""
+"""A raftnode that stands still for well under the election timeout costs no holder its lock."""
 
 from __future__ import annotations
 

@@ -43,14 +43,18 @@ DISK_BYTES = 200 << 30
 
 
 class Module(ModuleType):
-    """A module of which some names mean something else."""
+    """A module of which some names mean something else, but only in the simulator's real thread.
+
+    Threads of earlier tests may still run, such as the backend's watchdog.
+    """
 
     def __init__(self, real: ModuleType, **names) -> None:
         super().__init__(real.__name__)
-        self._real = real
-        self.__dict__.update(names)
+        self._real, self._names, self._thread = real, names, threading.get_ident()
 
     def __getattr__(self, name):
+        if name in self._names and threading.get_ident() == self._thread:
+            return self._names[name]
         return getattr(self._real, name)
 
 

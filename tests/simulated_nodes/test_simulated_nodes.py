@@ -8,9 +8,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from raftdjango.backends.sqlite3 import watchdog
+from tests.simulated_nodes.cluster import Cluster
 from tests.simulated_nodes.mistakes import MISTAKES, edited, noticed
 
 SEEDS = 8
@@ -45,6 +48,15 @@ def test_promises_are_kept_whatever_fails():
 )
 def test_seeds_that_have_failed(seed):
     simulate(1, seed)
+
+
+def test_a_real_thread_keeps_the_real_clock():
+    with Cluster(1) as cluster, ThreadPoolExecutor(1) as pool:
+        began = cluster.now
+        pool.submit(lambda: watchdog.time.sleep(0.001)).result()
+        assert cluster.now == began
+        watchdog.time.sleep(60)
+        assert cluster.now == began + 60
 
 
 def test_a_seed_can_be_repeated():

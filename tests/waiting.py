@@ -49,7 +49,7 @@ def why_unsettled(statuses: dict[str, dict]) -> str:
     """Return what these nodes of one database have yet to apply or report, or "" if nothing.
 
     The status of a node that does not answer is {}. The leader has to be among the nodes. Members
-    report once a second, so nodes do not settle while somebody keeps writing.
+    report once a second, so nodes do not settle while a worker keeps writing.
     """
     return why_unapplied(statuses) or _why_unreported(statuses)
 

@@ -18,8 +18,8 @@ from django.urls import ResolverMatch
 from raftdjango.client import callers
 from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.entries.locked_rows import is_write
-from raftdjango.node.activity.last_hour import HOUR_S, LastHour
-from raftdjango.node.activity.meter import Meter
+from raftdjango.node.status.activity.last_hour import HOUR_S, LastHour
+from raftdjango.node.status.activity.meter import Meter
 from raftdjango.wire.worker_pb2 import LockRequest, LockState, Request
 
 if TYPE_CHECKING:

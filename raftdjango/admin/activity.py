@@ -9,7 +9,7 @@ from raftdjango.ops.activity import get_activity
 from raftdjango.ops.lock_advice import advise
 
 if TYPE_CHECKING:
-    from raftdjango.node.activity.meter import Tally
+    from raftdjango.node.status.activity.meter import Tally
     from raftdjango.ops.activity import Activity, Locking
 
 WAITERS_SHOWN = 8

@@ -17,15 +17,15 @@ from rest_framework.authentication import (
 from rest_framework.exceptions import AuthenticationFailed, Throttled
 
 from raftdjango.api.errors import RequestRefused, unknown_group
-from raftdjango.node.http.served import REQUEST_KEY
-from raftdjango.node.transport.signing import SCHEME, SignatureRefused
+from raftdjango.node.link.http.served import REQUEST_KEY
+from raftdjango.node.link.signing import SCHEME, SignatureRefused
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
     from rest_framework.request import Request
 
-    from raftdjango.node.http.served import ServedGroup, ServedSource, Server, Signing
-    from raftdjango.node.transport.signing import Envelope
+    from raftdjango.node.link.http.served import ServedGroup, ServedSource, Server, Signing
+    from raftdjango.node.link.signing import Envelope
 
 SIGNED = f"{SCHEME} "
 

@@ -12,8 +12,8 @@ from rest_framework import exceptions, status
 from rest_framework.response import Response
 
 from raftcore.errors import Malformed
-from raftdjango.node.bootstrap.decisions import PeerRefused
-from raftdjango.node.transport.signing import SignatureRefused
+from raftdjango.node.link.roster import PeerRefused
+from raftdjango.node.link.signing import SignatureRefused
 
 logger = logging.getLogger("raftdjango.api")
 

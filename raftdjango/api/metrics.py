@@ -8,8 +8,8 @@ from __future__ import annotations
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.node.health.condition import MemberState
-from raftdjango.node.health.summary import Health
+from raftdjango.node.status.condition import MemberState
+from raftdjango.node.status.summary import Health
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -30,13 +30,13 @@ from raftdjango.api.negotiation import SingleFormatNegotiation
 from raftdjango.api.permissions import IsStaffOrPeer
 from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRenderer
 from raftdjango.consistency import local
-from raftdjango.node.bootstrap.decisions import PeerRefused
-from raftdjango.node.http.served import REQUEST_KEY, Switching
+from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROTOCOL
+from raftdjango.node.link.http.served import REQUEST_KEY, Switching
+from raftdjango.node.link.inquiries import PROCESS_HEADER
+from raftdjango.node.link.roster import PeerRefused
+from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.node.members.versions import versions
-from raftdjango.node.proposals.pending import NodeRefusal, Reason
-from raftdjango.node.transport.calls import CONTENT_TYPE, NO_STREAM, PROTOCOL
-from raftdjango.node.transport.inquiries import PROCESS_HEADER
-from raftdjango.node.transport.signing import RESPONSE_HEADER, SCHEME, StaleBoot
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire.peer_pb2 import Batch, CopyPart, Join
 
 if TYPE_CHECKING:
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from rest_framework.request import Request
 
     from raftdjango.applier import Applied
-    from raftdjango.node.http.served import ServedGroup, Server, Signing
-    from raftdjango.node.transport.signing import Envelope
+    from raftdjango.node.link.http.served import ServedGroup, Server, Signing
+    from raftdjango.node.link.signing import Envelope
 
 
 JOIN_S = 8.0

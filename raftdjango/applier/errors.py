@@ -3,7 +3,7 @@
 A verdict must be the same on every node. An error that depends on the machine, such as a full disk
 or a damaged or locked file, therefore never becomes one. The applier raises `EnvironmentFault`
 instead, and nothing of the entry stays in the database. If that happens on all nodes, they agree to
-reject the entry: see `node/stuck/`.
+reject the entry: see `node/raft/stuck/`.
 """
 
 from __future__ import annotations

@@ -372,7 +372,7 @@ class Compare:
 class Reject:
     """Reject the earlier entry at `index`, which all members have promised not to apply.
 
-    Nodes read this command ahead of their appliers: see `node/stuck/`.
+    Nodes read this command ahead of their appliers: see `node/raft/stuck/`.
     """
 
     index: int

@@ -7,7 +7,7 @@
     DATA_DIR/_replica                see client/replica_marker.py; a replica has no identity or log
     DATA_DIR/<group>/identity.json   node id, group, incarnation, cluster id
     DATA_DIR/<group>/log/            the Raft log
-    DATA_DIR/<group>/progress        how far log and database have come: see healing/marks.py
+    DATA_DIR/<group>/progress        how far log and database have come: see raft/marks.py
     DATA_DIR/<group>/node.sock       the worker socket
 
 The incarnation is a random number that is drawn when the folder is created. A folder that was wiped
@@ -26,6 +26,7 @@ from pathlib import Path
 
 from raftdjango.client.on_demand_files import FileLock, claim
 from raftdjango.client.replica_marker import is_replica
+from raftdjango.files.durable import sync_folder, write_atomically
 from raftdjango.node.errors import LogLost, StartRefused
 
 ENDED = "ended"
@@ -160,7 +161,8 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
             "Correct OPTIONS['raft']['group'] of the database, or DATA_DIR."
         )
     # The raftnode that wrote the file may have been killed before it synced the folder.
-    _sync_folders(group_dir)
+    sync_folder(group_dir)
+    sync_folder(group_dir.parent)
     return identity
 
 
@@ -171,8 +173,6 @@ def with_cluster(identity: Identity, cluster_id: bytes) -> Identity:
 
 def write_identity(group_dir: Path, identity: Identity) -> None:
     """Replace the identity file atomically and durably."""
-    path = group_dir / "identity.json"
-    temporary = path.with_suffix(".new")
     fields = {
         "format": FORMAT,
         "group": identity.group,
@@ -181,26 +181,8 @@ def write_identity(group_dir: Path, identity: Identity) -> None:
         "cluster_id": identity.cluster_id.hex(),
     }
     text = json.dumps({**fields, "checksum": _checksum(fields)}, indent=1)
-    with temporary.open("w", encoding="utf-8") as file:
-        file.write(text + "\n")
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
-    _sync_folders(group_dir)
-
-
-def _sync_folders(group_dir: Path) -> None:
-    sync_folder(group_dir)
+    write_atomically(group_dir / "identity.json", text + "\n")
     sync_folder(group_dir.parent)
-
-
-def sync_folder(folder: Path) -> None:
-    """Make the creation and renaming of files in `folder` durable."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _read_identity(path: Path) -> Identity:

@@ -19,58 +19,58 @@ from raftcore.effects import RoleChanged
 from raftcore.types import Role
 from raftdjango.applier import Gate
 from raftdjango.entries import member_name
-from raftdjango.node.activity.exchange import ActivityExchange
+from raftdjango.files.durable import sync_database
 from raftdjango.node.archiving.archiver import Archiver
-from raftdjango.node.bootstrap.driver import BootstrapDriver
-from raftdjango.node.bootstrap.other_clusters import OtherClusters
-from raftdjango.node.feed.feed import Feed
-from raftdjango.node.healing.watch import DamageWatch
-from raftdjango.node.health.faults import FaultHandler
-from raftdjango.node.health.long_entry import LongEntry
-from raftdjango.node.health.readiness import Readiness
-from raftdjango.node.health.reports import MemberReports
-from raftdjango.node.health.sqlite_lock_holder import blocking_process
-from raftdjango.node.health.status import StatusReport
-from raftdjango.node.http.copy_requests import CopyRequests
+from raftdjango.node.archiving.feed import Feed
+from raftdjango.node.database.applier_runner import ApplierRunner
+from raftdjango.node.database.comparing import Verifier
+from raftdjango.node.database.copies import SnapshotSender
+from raftdjango.node.database.damage import DamageWatch
+from raftdjango.node.database.long_entry import LongEntry
+from raftdjango.node.database.sqlite_lock_holder import blocking_process
+from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.limits import APPLY_QUEUE_BYTES_MAX, DRAIN_S, LOG_QUEUE_BYTES_MAX
+from raftdjango.node.link.http.copy_requests import CopyRequests
+from raftdjango.node.link.inquiries import look_for
+from raftdjango.node.members.bootstrap import BootstrapDriver
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.members.facts_exchange import FactsExchange
 from raftdjango.node.members.levels import Levels
+from raftdjango.node.members.other_clusters import OtherClusters
 from raftdjango.node.peer_inbox import PeerInbox
-from raftdjango.node.proposals.pending import SWEEP_S, NodeRefusal, Reason
-from raftdjango.node.proposals.write_path import WritePath
-from raftdjango.node.raft.applier_runner import ApplierRunner
 from raftdjango.node.raft.compaction import LogCompactor
 from raftdjango.node.raft.leader_facts import LeaderFacts
 from raftdjango.node.raft.leadership_transfer import LeadershipTransfer, until
 from raftdjango.node.raft.log_writer import LogWriter
 from raftdjango.node.raft.loop import RaftLoop, monotonic_ms
+from raftdjango.node.raft.proposals.pending import SWEEP_S, NodeRefusal, Reason
+from raftdjango.node.raft.proposals.write_path import WritePath
 from raftdjango.node.raft.reads import BarrierReads, IndexReads
+from raftdjango.node.raft.state import GroupState, outage_s
+from raftdjango.node.raft.stuck.crashes import CrashCounter
+from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.node.replica.applied import LogEntries
 from raftdjango.node.replica.member import member_copy_part, member_facts
 from raftdjango.node.replica.source import Source
-from raftdjango.node.snapshots.send import SnapshotSender
-from raftdjango.node.snapshots.uploaded import UploadedFiles
-from raftdjango.node.startup_checks import sync_database
-from raftdjango.node.state import GroupState, outage_s
-from raftdjango.node.stuck.crashes import CrashCounter
-from raftdjango.node.stuck.rejection import Rejection
-from raftdjango.node.transport.inquiries import look_for
-from raftdjango.node.tree.member import MemberTree
-from raftdjango.node.verify.compare import Verifier
-from raftdjango.node.worker_socket.server import WorkerSocket
-from raftdjango.node.worker_socket.sessions import WorkerSession
+from raftdjango.node.replica.tree.member import MemberTree
+from raftdjango.node.status.activity.exchange import ActivityExchange
+from raftdjango.node.status.faults import FaultHandler
+from raftdjango.node.status.member import StatusReport
+from raftdjango.node.status.readiness import Readiness
+from raftdjango.node.status.reports import MemberReports
+from raftdjango.node.workers.server import WorkerSocket
+from raftdjango.node.workers.sessions import WorkerSession
 from raftdjango.wire.peer_pb2 import Activity, MemberFacts, MemberReport, StuckEntry
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftcore.effects import Persist
-    from raftdjango.node.audit_trail.keeper import AuditTrailKeeper
-    from raftdjango.node.health.machine import MachineFacts
-    from raftdjango.node.raft.applier_runner import AppliedBatch
-    from raftdjango.node.startup import OpenedGroup
-    from raftdjango.node.transport.interface import PeerItem, PeerTransport, Receiver
+    from raftdjango.node.database.applier_runner import AppliedBatch
+    from raftdjango.node.link.interface import PeerItem, PeerTransport, Receiver
+    from raftdjango.node.raft.opening import OpenedGroup
+    from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
+    from raftdjango.node.status.machine import MachineFacts
 
 logger = logging.getLogger("raftdjango.node")
 

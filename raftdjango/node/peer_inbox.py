@@ -6,17 +6,17 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftcore.messages import AppendEntries, Message
-from raftdjango.node.transport.interface import Forward
+from raftdjango.node.link.interface import Forward
 from raftdjango.wire.peer_pb2 import ClusterFacts, ForwardAnswer, LockMessage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from raftdjango.node.health.reports import MemberReports
-    from raftdjango.node.proposals.write_path import WritePath
+    from raftdjango.node.link.interface import PeerItem
     from raftdjango.node.raft.loop import RaftLoop
-    from raftdjango.node.state import GroupState
-    from raftdjango.node.transport.interface import PeerItem
+    from raftdjango.node.raft.proposals.write_path import WritePath
+    from raftdjango.node.raft.state import GroupState
+    from raftdjango.node.status.reports import MemberReports
 
 
 class PeerInbox:

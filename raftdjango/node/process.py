@@ -19,22 +19,22 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from raftdjango.applier import Locked
-from raftdjango.node.audit_trail.keeper import AuditTrailKeeper
+from raftdjango.files.space import is_full, is_writable
 from raftdjango.node.data_dir import DataDirLock
+from raftdjango.node.database.healing_history import HealingHistory
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, NeedsCopy, StartRefused
 from raftdjango.node.group import Group
-from raftdjango.node.healing.history import HealingHistory
-from raftdjango.node.healing.repair import Repair
-from raftdjango.node.healing.standby import Standby
-from raftdjango.node.health.free_space import is_full, is_writable
-from raftdjango.node.health.machine import MachineFacts
-from raftdjango.node.http.server import HttpServer
+from raftdjango.node.link.http.server import HttpServer
+from raftdjango.node.link.lanes import ConnectionTurns
+from raftdjango.node.link.transport import Transport
+from raftdjango.node.members.fetching import SnapshotReceiver
+from raftdjango.node.members.repair import Repair
 from raftdjango.node.raft.leadership_transfer import balance_leaders
-from raftdjango.node.snapshots.receive import SnapshotReceiver
-from raftdjango.node.startup import open_group
+from raftdjango.node.raft.opening import open_group
 from raftdjango.node.startup_checks import check_before_writing
-from raftdjango.node.transport.links import ConnectionTurns
-from raftdjango.node.transport.transport import Transport
+from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
+from raftdjango.node.status.machine import MachineFacts
+from raftdjango.node.workers.standby import Standby
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.node.http.served import ServedNode
-    from raftdjango.node.startup import OpenedGroup
-    from raftdjango.node.transport.interface import PeerTransport, Receiver
+    from raftdjango.node.link.http.served import ServedNode
+    from raftdjango.node.link.interface import PeerTransport, Receiver
+    from raftdjango.node.raft.opening import OpenedGroup
 
 BALANCE_S = 5.0
 """How often this node checks whether it leads more than its share of the groups."""

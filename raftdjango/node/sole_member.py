@@ -15,10 +15,10 @@ from raftcore.state.membership import MembershipHistory
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.client.lost_database import noted_database
 from raftdjango.entries import MemberRole, member_name
+from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.healing.aside import is_lost
-from raftdjango.node.members.table import read_members
-from raftdjango.node.startup import open_log
+from raftdjango.node.raft.opening import open_log
+from raftdjango.system_tables.members import read_members
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

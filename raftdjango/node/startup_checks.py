@@ -8,17 +8,17 @@ data directory that is new, is refused: only the operator knows which is misplac
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import not_adopted
 from raftdjango.file_permissions import first_inaccessible, this_user, why_inaccessible
-from raftdjango.node.data_dir import check_is_no_replica, check_socket_path, sync_folder
+from raftdjango.files.durable import sync_database, write_atomically
+from raftdjango.node.data_dir import check_is_no_replica, check_socket_path
+from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartRefused
-from raftdjango.node.healing.aside import is_lost
-from raftdjango.node.http.address import check_address
-from raftdjango.node.http.tls import ServerCertificate
+from raftdjango.node.link.http.address import check_address
+from raftdjango.node.link.http.tls import ServerCertificate
 from raftdjango.sql.integrity import may_be_damage
 
 if TYPE_CHECKING:
@@ -154,13 +154,7 @@ def check_state(
 def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
     """Save the applied index at a clean stop, so that the next start notices an older database."""
     sync_database(path)
-    temporary = group_dir / f"{STOP_INDEX_FILE}.new"
-    with temporary.open("w", encoding="ascii") as file:
-        file.write(f"{index}\n")
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(group_dir / STOP_INDEX_FILE)
-    sync_folder(group_dir)
+    write_atomically(group_dir / STOP_INDEX_FILE, f"{index}\n")
 
 
 def forget_stop_index(group_dir: Path) -> None:
@@ -173,19 +167,3 @@ def _read_stop_index(group_dir: Path) -> int:
         return int((group_dir / STOP_INDEX_FILE).read_text(encoding="ascii"))
     except (OSError, ValueError):
         return 0
-
-
-def sync_database(path: Path) -> None:
-    """Make all that is committed to the database so far durable, even while others commit more.
-
-    It is enough to sync SQLite's write-ahead log, since a checkpoint syncs what it moves into the
-    database file. That file must not be opened here: closing it would release SQLite's locks on it.
-    """
-    # SQLite keeps its write-ahead log beside the real file, not beside a symbolic link.
-    path = path.resolve()
-    descriptor = os.open(path.with_name(path.name + "-wal"), os.O_RDWR)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    sync_folder(path.parent)

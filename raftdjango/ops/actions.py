@@ -12,8 +12,8 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.entries import MEMBERS_LEVEL, RESTORE_LEVEL
-from raftdjango.node.health.condition import MemberState
-from raftdjango.node.health.summary import SERVING, SILENT
+from raftdjango.node.status.condition import MemberState
+from raftdjango.node.status.summary import SERVING, SILENT
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.members import change_membership, check_majority_remains
 from raftdjango.ops.overview import TIMEOUT_S

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import DatabaseError
 
-from raftdjango.node.activity.meter import Tally
+from raftdjango.node.status.activity.meter import Tally
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.overview import ask_other_members, local_timeout_s
 

@@ -20,8 +20,8 @@ from raftdjango.backends.sqlite3.capture.project_triggers import replicable
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
-from raftdjango.node.health.free_space import shortage
-from raftdjango.node.snapshots.uploaded import space_problem
+from raftdjango.files.space import shortage
+from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.file_kinds import check_kind, unpack
 from raftdjango.ops.plain_sqlite import find_damage, make_ordinary, rewrite_triggers

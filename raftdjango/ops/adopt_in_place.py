@@ -30,9 +30,10 @@ from raftdjango.client import proposal_ids
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import LEVEL, Command, FormCluster, RaiseLevel, Restore, encode_command
-from raftdjango.node.data_dir import DataDirLock, sync_folder
+from raftdjango.files.durable import sync_folder
+from raftdjango.node.data_dir import DataDirLock
+from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.healing.aside import is_lost
 from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.errors import CommandRefused

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings, group_of
-from raftdjango.node.audit_trail.files import leave_note, new_event, read_all
+from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
 
 if TYPE_CHECKING:
-    from raftdjango.node.audit_trail.files import Event
+    from raftdjango.node.status.audit_trail.files import Event
 
 WAIT_S = 2.0
 """A raftnode takes a note within a second."""

@@ -17,8 +17,8 @@ from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
-from raftdjango.node.data_dir import sync_folder
-from raftdjango.node.health.free_space import shortage
+from raftdjango.files.durable import sync_folder
+from raftdjango.files.space import shortage
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.plain_sqlite import make_ordinary
 from raftdjango.ops.status import Unreachable, get_status

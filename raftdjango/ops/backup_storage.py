@@ -18,7 +18,7 @@ from django.core.files import File
 from django.core.files.storage import FileSystemStorage, InvalidStorageError, storages
 from django.utils.translation import gettext
 
-from raftdjango.node.data_dir import sync_folder
+from raftdjango.files.durable import sync_folder
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.private_storages import PRIVATE_MODE, PUBLIC_STORAGES, read_in_chunks, why_public
 

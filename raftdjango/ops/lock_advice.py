@@ -9,7 +9,7 @@ from django.utils.translation import gettext_lazy as _
 if TYPE_CHECKING:
     from django.utils.functional import _StrPromise
 
-    from raftdjango.node.activity.meter import Tally
+    from raftdjango.node.status.activity.meter import Tally
 
 LONG_S = 0.2
 """Others notice a hold of this length."""

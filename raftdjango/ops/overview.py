@@ -18,10 +18,10 @@ from raftdjango.consistency import local
 from raftdjango.entries import member_name
 from raftdjango.models import Member
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.health.condition import MemberState
-from raftdjango.node.health.reports import unreported
-from raftdjango.node.health.summary import down
-from raftdjango.node.transport.copy_client import CopyClients
+from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.node.status.condition import MemberState
+from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.summary import down
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.status import Unreachable, get_status
 from raftdjango.systems import IS_UNIX, may_be_alive

@@ -23,22 +23,22 @@ from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import member_name
-from raftdjango.node.bootstrap.precedence import recovered_id
+from raftdjango.files.durable import sync_folder
 from raftdjango.node.data_dir import (
     DataDirLock,
     Identity,
     open_identity,
-    sync_folder,
     with_cluster,
     write_identity,
 )
+from raftdjango.node.database.applier_runner import apply_log
+from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.members.table import read_members
-from raftdjango.node.raft.applier_runner import apply_log
-from raftdjango.node.snapshots.uploaded import UploadedFiles
-from raftdjango.node.stuck.decision import rejections_in
-from raftdjango.node.transport.calls import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
+from raftdjango.node.link.client import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
+from raftdjango.node.members.precedence import recovered_id
+from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """`raftctl reject`: has all nodes reject the entry on which they are stuck.
 
-The checks here only give the operator a clear answer. `node/stuck/` makes the rejection safe.
+The checks here only give the operator a clear answer. `node/raft/stuck/` makes the rejection safe.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.node.stuck.rejection import PROMISE_MS, REPORT_VALID_S
-from raftdjango.node.transport.copy_client import CopyClients
+from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.node.raft.stuck.rejection import PROMISE_MS, REPORT_VALID_S
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.status import POLL_S, Unreachable, get_status, wait_for_leader

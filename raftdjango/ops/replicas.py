@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.node.health.condition import sentence
+from raftdjango.node.status.condition import sentence
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

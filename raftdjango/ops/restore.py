@@ -24,8 +24,8 @@ from raftdjango.client import proposal_ids
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.node.snapshots.uploaded import keep
-from raftdjango.node.transport.copy_client import CopyClients
+from raftdjango.node.database.uploads import keep
+from raftdjango.node.link.copy_client import CopyClients
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused

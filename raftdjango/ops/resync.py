@@ -1,6 +1,6 @@
 """`raftctl resync`: replaces a member's database by a copy of another member's.
 
-With `AUTO_RESYNC` the raftnode does that by itself: see `node/verify/compare.py`.
+With `AUTO_RESYNC` the raftnode does that by itself: see `node/database/comparing.py`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import closing
 from django.utils.translation import gettext
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.node.transport.copy_client import CopyClients
+from raftdjango.node.link.copy_client import CopyClients
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import get_overview, status_of_member

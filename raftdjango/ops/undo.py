@@ -11,7 +11,7 @@ from django.utils.translation import gettext
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.node.snapshots.uploaded import space_problem
+from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.as_of import own_timeline, wait_for_archive
 from raftdjango.ops.backup import DamagedCopy, write_backup
 from raftdjango.ops.errors import CommandRefused

@@ -15,9 +15,9 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
 from raftdjango.conf import database_path, get_settings
+from raftdjango.files.space import shortage
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.health.free_space import shortage
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Compare
-from raftdjango.node.transport.copy_client import CopyClients
-from raftdjango.node.verify.compare import ask_digests, diverging_tables
+from raftdjango.node.database.comparing import ask_digests, diverging_tables
+from raftdjango.node.link.copy_client import CopyClients
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.status import get_status, wait_for_leader
 
 if TYPE_CHECKING:
-    from raftdjango.node.verify.compare import Digests
+    from raftdjango.node.database.comparing import Digests
 
 
 class MemberComparison(NamedTuple):

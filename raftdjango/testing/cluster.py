@@ -32,9 +32,9 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.health.condition import MemberState
-from raftdjango.node.health.reports import unreported
-from raftdjango.node.health.summary import summarize
+from raftdjango.node.status.condition import MemberState
+from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.summary import summarize
 from raftdjango.system_tables.schema import stored_outcome
 from raftdjango.testing import injection
 from raftdjango.testing.applier import verify_digest

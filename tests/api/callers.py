@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import requests
 
 from raftcore.messages import Heartbeat
-from raftdjango.node.transport.batches import encode_batch
-from raftdjango.node.transport.signing import PeerIdentity, Signer
-from raftdjango.node.transport.transport import messages_path
+from raftdjango.node.link.batches import encode_batch
+from raftdjango.node.link.signing import PeerIdentity, Signer
+from raftdjango.node.link.transport import messages_path
 from tests.api.nodes import GROUP, SECRET, Node, make_node
 from tests.waiting import TIMEOUT_S
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.node.http import server
-from raftdjango.node.transport import calls
+from raftdjango.node.link import client as calls
+from raftdjango.node.link.http import server
 from tests.waiting import TIMEOUT_S
 
 

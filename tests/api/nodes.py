@@ -7,16 +7,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import Settings
-from raftdjango.node.bootstrap.decisions import Roster
-from raftdjango.node.healing.standby import Standby
-from raftdjango.node.http.server import HttpServer
-from raftdjango.node.transport.transport import Transport
+from raftdjango.node.link.http.server import HttpServer
+from raftdjango.node.link.roster import Roster
+from raftdjango.node.link.transport import Transport
+from raftdjango.node.workers.standby import Standby
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
     from pathlib import Path
 
-    from raftdjango.node.transport.interface import PeerItem
+    from raftdjango.node.link.interface import PeerItem
 
 GROUP = "default"
 SECRET = "correct horse"

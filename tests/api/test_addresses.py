@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftdjango.node.members.table import MemberRow
-from raftdjango.node.transport import calls, lookup
+from raftdjango.node.link import client as calls
+from raftdjango.node.link import lookup
+from raftdjango.system_tables.members import MemberRow
 from tests.api.callers import HEARTBEAT
 from tests.api.nodes import Node, make_node, running
 from tests.harness import free_ports

@@ -10,8 +10,8 @@ from typing import Any
 
 import requests
 
-from raftdjango.node.http.wire import BODY_BYTES_MAX
-from raftdjango.node.transport.batches import encode_batch
+from raftdjango.node.link.batches import encode_batch
+from raftdjango.node.link.http.wire import BODY_BYTES_MAX
 from raftdjango.wire.peer_pb2 import Batch, Fragment
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller, refusal, still_serves, with_node
 from tests.api.nodes import Node
@@ -122,7 +122,7 @@ class TestBadBytes:
     def test_a_head_that_never_comes(self, monkeypatch: Any) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             with monkeypatch.context() as patch:
-                patch.setattr("raftdjango.node.http.server.IDLE_S", 0.05)
+                patch.setattr("raftdjango.node.link.http.server.IDLE_S", 0.05)
                 # If the server has closed the connection before the bytes come, it resets it.
                 with (
                     socket.create_connection(n2.server.address, TIMEOUT_S) as sock,

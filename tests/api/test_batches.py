@@ -11,16 +11,16 @@ from raftcore.codec import encode_membership
 from raftcore.errors import Malformed
 from raftcore.messages import AppendEntries, Heartbeat
 from raftcore.types import Entry, EntryKind, Membership
-from raftdjango.node.transport import batches
-from raftdjango.node.transport.batches import HEAD_BYTES, Assembly, cut, decode_batch, encode_batch
-from raftdjango.node.transport.interface import Forward
-from raftdjango.node.transport.stream import FRAME_BYTES_MAX
+from raftdjango.node.link import batches
+from raftdjango.node.link.batches import HEAD_BYTES, Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.link.interface import Forward
+from raftdjango.node.link.stream import FRAME_BYTES_MAX
 from raftdjango.wire.peer_pb2 import Batch, ForwardAnswer, Fragment, MemberFacts
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftdjango.node.transport.interface import PeerItem
+    from raftdjango.node.link.interface import PeerItem
 
 
 def append(*data: bytes) -> AppendEntries:

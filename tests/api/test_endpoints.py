@@ -16,10 +16,10 @@ import requests
 from raftdjango.api.authentication import StaffAuthentication
 from raftdjango.client.consistency_scopes import in_force
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.http.server import HttpServer, bind
-from raftdjango.node.transport.batches import encode_batch
-from raftdjango.node.transport.signing import PeerIdentity
-from raftdjango.node.transport.transport import copy_path, messages_path
+from raftdjango.node.link.batches import encode_batch
+from raftdjango.node.link.http.server import HttpServer, bind
+from raftdjango.node.link.signing import PeerIdentity
+from raftdjango.node.link.transport import copy_path, messages_path
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller, refusal, still_serves, with_node
 from tests.api.nodes import GROUP, Node, make_node, running

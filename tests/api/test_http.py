@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from raftdjango.node.http import server as http_server
-from raftdjango.node.http.wire import BODY_BYTES_MAX
-from raftdjango.node.sockets import streams_of
-from raftdjango.node.transport.batches import encode_batch
+from raftdjango.node.link.batches import encode_batch
+from raftdjango.node.link.http import server as http_server
+from raftdjango.node.link.http.wire import BODY_BYTES_MAX
+from raftdjango.node.link.sockets import streams_of
 from tests.api.callers import HEARTBEAT
 from tests.api.connections import GONE, LIVE, READY, Client, signed, with_node
 from tests.api.nodes import Node

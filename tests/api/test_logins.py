@@ -8,7 +8,7 @@ import pytest
 import requests
 from django.contrib.auth.models import User
 
-from raftdjango.node.http.wrong_logins import WINDOW_S, WRONG_MAX, WrongLogins
+from raftdjango.node.link.http.wrong_logins import WINDOW_S, WRONG_MAX, WrongLogins
 from tests.api.callers import Caller, refusal, still_serves, with_node
 from tests.api.nodes import Node
 from tests.waiting import TIMEOUT_S

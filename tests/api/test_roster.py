@@ -18,8 +18,8 @@ from raftcore.messages import (
     TimeoutNow,
 )
 from raftdjango.entries import MemberRole, member_id
-from raftdjango.node.bootstrap.decisions import PeerRefused, Roster, digest_of_nodes, sorted_nodes
-from raftdjango.node.members.table import MemberRow
+from raftdjango.node.link.roster import PeerRefused, Roster, digest_of_nodes, sorted_nodes
+from raftdjango.system_tables.members import MemberRow
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftdjango.node.transport.signing import (
+from raftdjango.node.link.signing import (
     BOOTS_MAX,
     WINDOW,
     PeerIdentity,

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftdjango.node.transport.interface import Forward
+from raftdjango.node.link.interface import Forward
 from tests.api.callers import HEARTBEAT
 from tests.api.nodes import Node, make_node
 from tests.waiting import await_until

@@ -12,13 +12,14 @@ import pytest
 
 from raftcore.messages import AppendEntries, Heartbeat, HeartbeatResponse
 from raftcore.types import Entry, EntryKind
-from raftdjango.node.http.wire import HttpReply, exchange
-from raftdjango.node.transport import links, stream
-from raftdjango.node.transport.batches import cut, encode_batch
-from raftdjango.node.transport.calls import PROTOCOL
-from raftdjango.node.transport.interface import Forward
-from raftdjango.node.transport.signing import frame_keys
-from raftdjango.node.transport.stream import HEADER
+from raftdjango.node.link import lanes as links
+from raftdjango.node.link import stream
+from raftdjango.node.link.batches import cut, encode_batch
+from raftdjango.node.link.client import PROTOCOL
+from raftdjango.node.link.http.wire import HttpReply, exchange
+from raftdjango.node.link.interface import Forward
+from raftdjango.node.link.signing import frame_keys
+from raftdjango.node.link.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller
 from tests.api.nodes import Node, make_node, running

@@ -20,9 +20,9 @@ import uvloop
 from cryptography.hazmat.primitives import serialization
 
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.http import server, tls
-from raftdjango.node.transport.calls import describe_failure, new_session
-from raftdjango.node.transport.interface import Forward
+from raftdjango.node.link.client import describe_failure, new_session
+from raftdjango.node.link.http import server, tls
+from raftdjango.node.link.interface import Forward
 from raftdjango.ops.certificates import make_certificates
 from tests.api.callers import HEARTBEAT, refusal
 from tests.api.nodes import Node, make_node

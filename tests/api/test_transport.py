@@ -17,10 +17,11 @@ from raftcore.messages import (
     RequestVoteResponse,
 )
 from raftcore.types import Entry, EntryKind
-from raftdjango.node.bootstrap.decisions import Roster
-from raftdjango.node.transport import calls, links
-from raftdjango.node.transport.calls import Peer
-from raftdjango.node.transport.transport import Transport
+from raftdjango.node.link import client as calls
+from raftdjango.node.link import lanes as links
+from raftdjango.node.link.client import Peer
+from raftdjango.node.link.roster import Roster
+from raftdjango.node.link.transport import Transport
 from raftdjango.wire.peer_pb2 import MemberFacts
 from tests.api.nodes import make_node, running
 from tests.api.test_roster import bind

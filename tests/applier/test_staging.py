@@ -28,8 +28,8 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.entries.locked_rows import written
-from raftdjango.node.raft.applier_runner import apply_log
-from raftdjango.node.verify.compare import digests_of
+from raftdjango.node.database.applier_runner import apply_log
+from raftdjango.node.database.comparing import digests_of
 from tests.applier.replica import Replica
 from tests.ops.databases import stock_database
 

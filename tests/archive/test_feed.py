@@ -12,10 +12,10 @@ from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Applier, Gate, open_database
 from raftdjango.entries import Barrier, Command, KeyLease, encode_command
-from raftdjango.node.feed import feed as feed_module
-from raftdjango.node.feed.feed import Feed, FeedGap
-from raftdjango.node.feed.times import CommitTimes
-from raftdjango.node.raft.applier_runner import AppliedBatch, log_entries
+from raftdjango.node.archiving import feed as feed_module
+from raftdjango.node.archiving.feed import Feed, FeedGap
+from raftdjango.node.archiving.times import CommitTimes
+from raftdjango.node.database.applier_runner import AppliedBatch, log_entries
 from raftdjango.system_tables.schema import stored_outcome
 
 REJECTED = {6: "it never ends"}

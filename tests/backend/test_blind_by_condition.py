@@ -37,7 +37,7 @@ from hypothesis import strategies as st
 from raftdjango.applier import Gate
 from raftdjango.backends.sqlite3.large_deletes import DELETED_ROWS_MIN
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.node.stuck.rejection import BY_OPERATOR
+from raftdjango.node.raft.stuck.rejection import BY_OPERATOR
 from raftdjango.testing.cluster import InProcessCluster
 from tests.backend.blind_models import Everything, NamedKey, Place, Visit
 from tests.backend.blind_support import both_ways, committed, never_blind, overtake

@@ -18,7 +18,7 @@ from django.views import View
 from raftdjango.backends.sqlite3 import modes, write_lock
 from raftdjango.client import callers
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from raftdjango.node.activity.meter import EVENTS
+from raftdjango.node.status.activity.meter import EVENTS
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode
 from tests.backend.block_support import (

@@ -26,8 +26,8 @@ from raftdjango.client.on_demand_files import RUNNING, claim, is_locked, on_dema
 from raftdjango.conf import Settings
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.raft.opening import open_group
 from raftdjango.node.sole_member import check_logs
-from raftdjango.node.startup import open_group
 from tests.harness import Cluster
 from tests.harness.forked import ROOT
 from tests.harness.ports import free_ports

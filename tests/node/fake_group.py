@@ -8,8 +8,8 @@ from typing import Any
 
 from raftdjango.applier import Applied
 from raftdjango.entries import Verdict, VerdictKind
-from raftdjango.node.proposals.pending import Proposals
-from raftdjango.node.raft.applier_runner import AppliedBatch
+from raftdjango.node.database.applier_runner import AppliedBatch
+from raftdjango.node.raft.proposals.pending import Proposals
 from raftdjango.wire.placement import NotAppended, Placement
 
 

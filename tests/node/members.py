@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing, contextmanager
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole, VerdictKind
-from raftdjango.node.transport.copy_client import CopyClients
+from raftdjango.node.link.copy_client import CopyClients
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member
 from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until, wait_while

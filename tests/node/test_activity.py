@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftdjango.node.activity import last_hour, meter
-from raftdjango.node.activity.exchange import STALE_S, ActivityExchange
+from raftdjango.node.status.activity import last_hour, meter
+from raftdjango.node.status.activity.exchange import STALE_S, ActivityExchange
 from raftdjango.ops.activity import Activity, activity_of
 from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
 

@@ -11,8 +11,8 @@ import pytest
 
 from raftdjango.conf import Settings
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.http.address import check_address
-from raftdjango.node.http.server import bind
+from raftdjango.node.link.http.address import check_address
+from raftdjango.node.link.http.server import bind
 from raftdjango.node.process import RaftNode
 
 NAMES = {f"n{n}": f"http://app{n}:7001" for n in (1, 2, 3)}

@@ -11,7 +11,7 @@ from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
 from raftdjango.entries import Barrier, Command, Reject, encode_command
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.node.feed.feed import FeedGap
+from raftdjango.node.archiving.feed import FeedGap
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.node.replica.applied import TAIL_BYTES, LogEntries, Tail
 

@@ -10,6 +10,7 @@ import pytest
 
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Applied, EnvironmentFault, Locked
+from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
     APPLY_BATCH_ENTRIES_MAX,
@@ -17,7 +18,6 @@ from raftdjango.node.limits import (
     APPLY_INLINE_ENTRIES_MAX,
     APPLY_INLINE_IN_A_ROW,
 )
-from raftdjango.node.raft.applier_runner import ApplierRunner
 from raftdjango.system_tables.schema import AppliedState
 from tests.node.loops import Clock, Loop
 from tests.node.nodes import NODE_TIMEOUT_S

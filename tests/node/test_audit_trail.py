@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.node.audit_trail.files import KIND_EVENTS_MAX, merged, new_event
+from raftdjango.node.status.audit_trail.files import KIND_EVENTS_MAX, merged, new_event
 
 
 def event(kind, key, time, node="n1"):

@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.applier import Applied
 from raftdjango.entries import Barrier, Verdict, VerdictKind, decode_command
-from raftdjango.node.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.reads import BarrierReads
 
 

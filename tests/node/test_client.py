@@ -15,7 +15,7 @@ from raftdjango.client.socket import SocketClient, UnknownOutcome
 from raftdjango.entries import Barrier, VerdictKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.raft import group_commit
-from raftdjango.node.worker_socket import frames
+from raftdjango.node.workers import frames
 from raftdjango.wire import worker_pb2
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert
 from tests.waiting import wait_until

@@ -14,9 +14,9 @@ import pytest
 
 from raftcore.types import Role
 from raftdjango.conf import Settings
-from raftdjango.node.verify import compare
-from raftdjango.node.verify.compare import Verifier, diverging_tables
-from raftdjango.node.verify.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
+from raftdjango.node.database import comparing as compare
+from raftdjango.node.database.comparing import Verifier, diverging_tables
+from raftdjango.node.database.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
 from raftdjango.wire.peer_pb2 import CopyPart
 
 SAME, OTHER = {"a": "1", "b": "2"}, {"a": "1", "b": "3"}

@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 
 from raftcore import Config
-from raftdjango.node import startup
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.healing import marks
+from raftdjango.node.raft import marks
+from raftdjango.node.raft import opening as startup
 from tests.harness import damage
 from tests.node.nodes import GROUP, make_table, member
 from tests.node.notes import NOTE_BYTES, Notes, await_reason, form_with_notes, log_folder

@@ -13,8 +13,8 @@ import pytest
 from raftdjango.applier import EnvironmentFault
 from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.database import sqlite_lock_holder
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.health import sqlite_lock_holder
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table, write
 from tests.simulated_nodes.clockwork import Event
 from tests.simulated_nodes.cluster import Cluster

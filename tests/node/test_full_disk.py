@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node.health import free_space
+from raftdjango.files import space as free_space
 from tests.node.nodes import NODE_TIMEOUT_S, command, insert, write
 from tests.node.notes import Notes
 from tests.waiting import wait_until

@@ -13,11 +13,12 @@ from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Entry, EntryKind, HardState
 from raftdjango.applier import open_database
 from raftdjango.node.data_dir import open_identity
+from raftdjango.node.database import healing_history as history
+from raftdjango.node.database.aside import set_database_aside, set_log_aside
+from raftdjango.node.database.damage import check_file
 from raftdjango.node.errors import LogLost
-from raftdjango.node.healing import history, marks
-from raftdjango.node.healing.aside import set_database_aside, set_log_aside
-from raftdjango.node.healing.watch import check_file
-from raftdjango.node.startup import open_log
+from raftdjango.node.raft import marks
+from raftdjango.node.raft.opening import open_log
 from tests.harness import damage
 
 

@@ -9,7 +9,7 @@ import django
 import pytest
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.node.audit_trail.files import leave_note, new_event, read_all
+from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
 from tests.node.nodes import GROUP, member, write
 from tests.simulated_nodes.clockwork import Event
 from tests.waiting import wait_until

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftcore import NotLeader, ProposalRefused
-from raftdjango.node.proposals import leader
-from raftdjango.node.proposals.leader import Intake
+from raftdjango.node.raft.proposals import leader
+from raftdjango.node.raft.proposals.leader import Intake
 from raftdjango.wire.placement import NotAppended
 
 

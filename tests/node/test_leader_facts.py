@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from raftcore import Role, Status
 from raftcore.status import MemberStatus
-from raftdjango.node.health.status import member_facts
 from raftdjango.node.raft.leader_facts import LeaderFacts, facts_of, tell_members
+from raftdjango.node.status.member import member_facts
 from raftdjango.wire.peer_pb2 import MemberFacts
 
 LEADER = Status(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from raftdjango.node.tree.member import MemberTree
+from raftdjango.node.replica.tree.member import MemberTree
 
 
 def test_a_member_that_does_not_know_its_lag_yet_can_report() -> None:

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.node.bootstrap.decisions import Roster
-from raftdjango.node.bootstrap.other_clusters import FIRST_ANSWERS_S, REMEMBER_S, OtherClusters
-from raftdjango.node.bootstrap.precedence import describe_conflict, recovered_id, why_precedes
-from raftdjango.node.members.table import MemberRow
+from raftdjango.node.link.roster import Roster
+from raftdjango.node.members.other_clusters import FIRST_ANSWERS_S, REMEMBER_S, OtherClusters
+from raftdjango.node.members.precedence import describe_conflict, recovered_id, why_precedes
 from raftdjango.node.replica.clusters import Lineage
+from raftdjango.system_tables.members import MemberRow
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
 X, Y = b"x" * 16, b"y" * 16

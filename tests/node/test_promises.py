@@ -11,9 +11,9 @@ from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Gate, Halted
 from raftdjango.entries import Barrier, Command, Reject, encode_command
 from raftdjango.node.errors import LogLost
-from raftdjango.node.stuck.decision import Decision, rejections_in
-from raftdjango.node.stuck.record import FILE_NAME, Promise, RejectionRecord
-from raftdjango.node.stuck.rejection import Rejection
+from raftdjango.node.raft.stuck.decision import Decision, rejections_in
+from raftdjango.node.raft.stuck.record import FILE_NAME, Promise, RejectionRecord
+from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.wire.peer_pb2 import StuckEntry
 
 PROMISE = Promise(1, until_ms=100, reason="stuck")

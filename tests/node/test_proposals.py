@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.applier import Applied
-from raftdjango.node.proposals import pending
-from raftdjango.node.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.proposals import pending
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire.placement import NotAppended
 from tests.node.fake_group import FakeGroup
 

@@ -10,10 +10,10 @@ from raftcore.effects import ReadReady, ReadRefused
 from raftcore.messages import ReadIndex, ReadIndexResponse
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.limits import REFRESHES_MAX
-from raftdjango.node.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.link.lanes import CONTROL
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.reads import IndexReads
-from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
-from raftdjango.node.transport.links import CONTROL
 from raftdjango.wire.peer_pb2 import Batch
 from tests.node.nodes import NODE_TIMEOUT_S, write
 from tests.waiting import wait_until

@@ -13,8 +13,8 @@ import pytest
 from raftdjango.node.replica import relay as relay_module
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.worker_socket.frames import parse_frame
-from raftdjango.node.worker_socket.server import Answering
+from raftdjango.node.workers.frames import parse_frame
+from raftdjango.node.workers.server import Answering
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.wire.worker_pb2 import Answer, Refusal, Request
 from raftdjango.write_lock.node import LAG_MAX

@@ -26,7 +26,7 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.node.snapshots.uploaded import keep
+from raftdjango.node.database.uploads import keep
 from raftdjango.ops.backup import write_backup
 from tests.node.nodes import (
     GROUP,

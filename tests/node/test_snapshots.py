@@ -6,10 +6,10 @@ import shutil
 
 import pytest
 
+from raftdjango.node.database import copies as send
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.limits import COPY_IDLE_S
-from raftdjango.node.snapshots import send
-from raftdjango.node.transport.copy_client import CopyClients
+from raftdjango.node.link.copy_client import CopyClients
 from raftdjango.wire.peer_pb2 import CopyPart
 from tests.node.nodes import GROUP
 from tests.node.notes import (

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.node.health.sqlite_lock_holder import process_with_lock
+from raftdjango.node.database.sqlite_lock_holder import process_with_lock
 
 HOLD = """
 import sqlite3, sys

@@ -12,7 +12,7 @@ from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import statements
 from raftdjango.entries import Barrier, Pins, Statement, VerdictKind, WriteSet
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.node.snapshots.receive import SnapshotReceiver
+from raftdjango.node.members.fetching import SnapshotReceiver
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table
 from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.node.snapshots import uploaded
-from raftdjango.node.snapshots.uploaded import UploadedFiles
+from raftdjango.node.database import uploads as uploaded
+from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.wire.peer_pb2 import CopyPart
 
 DATA = bytes(range(250)) * 40

@@ -15,7 +15,7 @@ import pytest
 import uvloop
 
 from raftdjango.entries import Barrier, VerdictKind, entry_pb2
-from raftdjango.node.worker_socket import server
+from raftdjango.node.workers import server
 from raftdjango.wire import worker_pb2
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
 from tests.waiting import await_until, wait_until

@@ -8,9 +8,9 @@ from typing import Any
 from unittest import mock
 
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.health.condition import LAG_ENTRIES_MAX, MemberState, condition_of
-from raftdjango.node.health.reports import unreported
-from raftdjango.node.health.summary import summarize
+from raftdjango.node.status.condition import LAG_ENTRIES_MAX, MemberState, condition_of
+from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.summary import summarize
 from raftdjango.ops import status as status_module
 
 LEADER_STATUS: dict[str, Any] = {

@@ -28,10 +28,10 @@ from raftdjango.client.consistency_scopes import in_force
 from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node.audit_trail.files import new_event
-from raftdjango.node.health.condition import MemberState
-from raftdjango.node.health.reports import unreported
-from raftdjango.node.health.summary import summarize
+from raftdjango.node.status.audit_trail.files import new_event
+from raftdjango.node.status.condition import MemberState
+from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.summary import summarize
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import Overview
 from tests.operator.fakes import LEADER_STATUS

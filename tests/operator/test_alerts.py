@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.api.metrics import CERTIFICATE, DEPRECATED, METRICS
-from raftdjango.node.activity.meter import EVENTS
+from raftdjango.node.status.activity.meter import EVENTS
 from tests.harness import ROOT
 from tests.harness.prometheus import alerts, dashboard_queries, promtool
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.node.health.condition import LATE_S, Lateness, MemberState, condition_of
-from raftdjango.node.health.reports import unreported
-from raftdjango.node.health.summary import summarize
+from raftdjango.node.status.condition import LATE_S, Lateness, MemberState, condition_of
+from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.summary import summarize
 from raftdjango.ops.actions import offered
 from raftdjango.ops.overview import Overview
 

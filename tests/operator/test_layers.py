@@ -20,7 +20,7 @@ LAYERS = [
     "backends node",
     "applier archive client write_lock",
     "conf exceptions system_tables",
-    "entries file_permissions private_storages row_names wire",
+    "entries file_permissions files private_storages row_names wire",
     "sql systems",
 ]
 DEPTH = {part: depth for depth, row in enumerate(LAYERS) for part in row.split()}

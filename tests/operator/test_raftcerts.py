@@ -12,7 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.conf import Settings
-from raftdjango.node.http.tls import ServerCertificate, client_context
+from raftdjango.node.link.http.tls import ServerCertificate, client_context
 
 NODES = {"n1": "https://10.0.0.1:7001", "n2": "https://App2.example:7001", "n3": "http://[::1]:1"}
 

@@ -12,8 +12,8 @@ from django.core.management import CommandError
 
 from raftdjango.api.metrics import exposition
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.health.summary import of_replica
-from raftdjango.node.tree.branches import LISTED_MAX, add_branches, describe_tree
+from raftdjango.node.replica.tree.branches import LISTED_MAX, add_branches, describe_tree
+from raftdjango.node.status.summary import of_replica
 from raftdjango.ops.replicas import with_cluster
 from raftdjango.wire.tree_pb2 import Branch
 from tests.operator.fakes import raftnode_says

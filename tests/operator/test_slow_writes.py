@@ -12,7 +12,7 @@ from django.utils import translation
 
 from raftdjango.admin.activity import activity_context, context_of
 from raftdjango.admin.plots import draw_plots, format_duration
-from raftdjango.node.activity.meter import EVENTS, Tally
+from raftdjango.node.status.activity.meter import EVENTS, Tally
 from raftdjango.ops import lock_advice as advice
 from raftdjango.ops.activity import Activity, Locking, Point
 

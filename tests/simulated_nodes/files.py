@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftdjango.entries import LEVEL, Restore
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node.snapshots.uploaded import UploadedFiles
+from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.ops.plain_sqlite import make_ordinary
 from tests.simulated_nodes.clockwork import PROCESS
 from tests.simulated_nodes.machine import GROUP

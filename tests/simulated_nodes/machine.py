@@ -16,8 +16,8 @@ from pathlib import Path
 
 from raftdjango.conf import Settings
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.healing import marks
 from raftdjango.node.process import RaftNode
+from raftdjango.node.raft import marks
 from raftdjango.node.replica.process import ReplicaNode
 from raftdjango.wire.peer_pb2 import Join
 from tests.harness.damage import beside

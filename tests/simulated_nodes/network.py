@@ -15,13 +15,13 @@ import requests
 from raftdjango.api.authentication import find_group
 from raftdjango.api.errors import RequestRefused
 from raftdjango.api.views import JOIN_S
-from raftdjango.node.bootstrap.decisions import PeerRefused
-from raftdjango.node.http.served import REQUEST_KEY
+from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.link.client import UNREACHABLE, CallRefused, Reply
+from raftdjango.node.link.http.served import REQUEST_KEY
+from raftdjango.node.link.lanes import REPEATED_LOCK_MESSAGES
+from raftdjango.node.link.roster import PeerRefused
 from raftdjango.node.members.versions import versions
-from raftdjango.node.proposals.pending import NodeRefusal
-from raftdjango.node.transport.batches import Assembly, cut, decode_batch, encode_batch
-from raftdjango.node.transport.calls import UNREACHABLE, CallRefused, Reply
-from raftdjango.node.transport.links import REPEATED_LOCK_MESSAGES
+from raftdjango.node.raft.proposals.pending import NodeRefusal
 from raftdjango.wire.peer_pb2 import Batch, Join, LockMessage
 from tests.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from raftdjango.node.tree.choice import Choice, Facts
-from raftdjango.node.tree.places import ANSWER_S
+from raftdjango.node.replica.tree.choice import Choice, Facts
+from raftdjango.node.replica.tree.places import ANSWER_S
 from raftdjango.wire.tree_pb2 import Answer
 from tests.simulated_nodes.clockwork import Violation
 from tests.simulated_nodes.machine import GROUP, Machine

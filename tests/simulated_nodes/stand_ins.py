@@ -23,13 +23,15 @@ from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier
 from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
-from raftdjango.node import group, process, startup
-from raftdjango.node.healing import marks, standby
+from raftdjango.node import group, process
+from raftdjango.node.link import copy_client, inquiries, transport
+from raftdjango.node.members import fetching as receive
+from raftdjango.node.raft import marks
+from raftdjango.node.raft import opening as startup
 from raftdjango.node.replica import group as replica_group
 from raftdjango.node.replica import process as replica_process
 from raftdjango.node.replica import uplink
-from raftdjango.node.snapshots import receive
-from raftdjango.node.transport import copy_client, inquiries, transport
+from raftdjango.node.workers import standby
 from tests import waiting
 from tests.simulated_nodes import clockwork
 from tests.simulated_nodes.clockwork import PROCESS, the_loop

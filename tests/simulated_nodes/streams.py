@@ -13,14 +13,14 @@ from types import SimpleNamespace
 from django.test import RequestFactory
 
 from raftdjango.api.views import EntriesView
-from raftdjango.node.http.served import REQUEST_KEY, Switching
-from raftdjango.node.transport.calls import (
+from raftdjango.node.link.client import (
     CONNECT_S,
     CONTENT_TYPE,
     PROTOCOL,
     OpenedStream,
     SignedRequest,
 )
+from raftdjango.node.link.http.served import REQUEST_KEY, Switching
 from tests.simulated_nodes.clockwork import PROCESS, Process, the_loop
 
 BUFFER_BYTES = 256 * 1024

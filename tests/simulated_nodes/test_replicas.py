@@ -12,9 +12,9 @@ from collections import Counter
 
 import pytest
 
-from raftdjango.node.tree.branches import LISTED_MAX
-from raftdjango.node.tree.choice import Choice
-from raftdjango.node.tree.places import PLACES
+from raftdjango.node.replica.tree.branches import LISTED_MAX
+from raftdjango.node.replica.tree.choice import Choice
+from raftdjango.node.replica.tree.places import PLACES
 from tests.node.nodes import make_table, write
 from tests.node.replicas import (
     add_chain,

@@ -21,9 +21,9 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
 django.setup()
 
 # ruff: noqa: E402
-from raftdjango.node.transport.batches import encode_batch
-from raftdjango.node.tree.branches import LISTED_MAX
-from raftdjango.node.tree.places import PLACES
+from raftdjango.node.link.batches import encode_batch
+from raftdjango.node.replica.tree.branches import LISTED_MAX
+from raftdjango.node.replica.tree.places import PLACES
 from raftdjango.wire.peer_pb2 import MemberReport
 from tests.simulated_nodes import network
 from tests.simulated_nodes.__main__ import tell

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdjango.client.stream import ConnectionLost
-from raftdjango.node.worker_socket.frames import parse_frame
+from raftdjango.node.workers.frames import parse_frame
 from raftdjango.wire import worker_pb2
 from tests.simulated_nodes.clockwork import PROCESS, Event, the_loop
 

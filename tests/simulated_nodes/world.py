@@ -24,8 +24,9 @@ from raftdjango.entries import (
 )
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node import group as group_module
-from raftdjango.node.raft import applier_runner, compaction, log_writer
-from raftdjango.node.snapshots.uploaded import UploadedFiles
+from raftdjango.node.database import applier_runner
+from raftdjango.node.database.uploads import UploadedFiles
+from raftdjango.node.raft import compaction, log_writer
 from raftdjango.write_lock.leader import SILENCE_S
 from tests.simulated_nodes import damage, files, slow_entries, strays, stuck_entries
 from tests.simulated_nodes.clockwork import PROCESS, Event, Thread, Violation, sleep

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from raftcore.messages import ReadIndex
-from raftdjango.node.transport.interface import Forward
+from raftdjango.node.link.interface import Forward
 from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage
 from raftdjango.write_lock.leader import GATHER_S, SILENCE_S
 from raftdjango.write_lock.node import REPEAT_S

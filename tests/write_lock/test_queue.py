@@ -11,8 +11,8 @@ from raftcore.messages import AppendEntries, TimeoutNow
 from raftdjango.applier import Locked
 from raftdjango.entries import Barrier, HandOver, KeyLease
 from raftdjango.node.limits import DRAIN_S, TRANSFER_S
-from raftdjango.node.proposals import forwarded as forwards
-from raftdjango.node.transport.interface import Forward
+from raftdjango.node.link.interface import Forward
+from raftdjango.node.raft.proposals import forwarded as forwards
 from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage
 from raftdjango.write_lock import leader, node
 from raftdjango.write_lock.leader import HOLD_BACK_S, SILENCE_S

@@ -18,21 +18,21 @@ from raftcore.types import Role
 from raftdjango.archive import Archive, ArchiveError, pieces
 from raftdjango.archive.places import Folder, open_private_place
 from raftdjango.entries import RESTORE_LEVEL, Barrier, member_name
+from raftdjango.files.space import shortage
 from raftdjango.node.archiving import upkeep
 from raftdjango.node.archiving.bases import BaseFiles
+from raftdjango.node.archiving.feed import FeedGap
 from raftdjango.node.archiving.segments import SegmentWriter
-from raftdjango.node.feed.feed import FeedGap
-from raftdjango.node.health.free_space import shortage
 from raftdjango.node.limits import LOG_KEPT_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.node.feed.feed import Feed
-    from raftdjango.node.proposals.pending import Proposals
-    from raftdjango.node.startup import OpenedGroup
-    from raftdjango.node.state import GroupState
-    from raftdjango.node.verify.compare import Verifier
+    from raftdjango.node.archiving.feed import Feed
+    from raftdjango.node.database.comparing import Verifier
+    from raftdjango.node.raft.opening import OpenedGroup
+    from raftdjango.node.raft.proposals.pending import Proposals
+    from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 

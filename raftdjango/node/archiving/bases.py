@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import copy_database, open_database, remove_database
 from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import local_state
-from raftdjango.node.data_dir import sync_folder
-from raftdjango.node.health.free_space import shortage
+from raftdjango.files.durable import sync_folder
+from raftdjango.files.space import shortage
 from raftdjango.node.limits import LOG_KEPT_BYTES
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from raftdjango.archive import Archive, Piece, Timeline
-    from raftdjango.node.feed.feed import Feed
+    from raftdjango.node.archiving.feed import Feed
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -13,7 +13,7 @@ from raftdjango.archive import ArchiveError, pieces, tidying
 from raftdjango.archive.places import Folder
 from raftdjango.archive.writing import write_base
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.node.feed.times import unix_ms
+from raftdjango.node.archiving.times import unix_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable

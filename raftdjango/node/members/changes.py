@@ -25,10 +25,10 @@ from raftdjango.entries import (
     member_id,
     member_name,
 )
-from raftdjango.node.bootstrap.decisions import FIRST_MEMBER, JOIN_AGAIN
+from raftdjango.node.link.roster import FIRST_MEMBER, JOIN_AGAIN
 from raftdjango.node.members.versions import differences
-from raftdjango.node.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire.old_releases import OLD_LEVEL_MAX, OLD_RELEASES
 from raftdjango.wire.peer_pb2 import MemberFacts
 
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 
     from raftcore import Status
     from raftcore.changes import Change
-    from raftdjango.node.bootstrap.decisions import Roster
-    from raftdjango.node.members.table import MemberRow
-    from raftdjango.node.proposals.pending import Proposals, Settled
+    from raftdjango.node.link.roster import Roster
     from raftdjango.node.raft.leader_facts import LeaderFacts
-    from raftdjango.node.state import GroupState
+    from raftdjango.node.raft.proposals.pending import Proposals, Settled
+    from raftdjango.node.raft.state import GroupState
+    from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.peer_pb2 import Join
 
 logger = logging.getLogger("raftdjango.node")

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.compaction import LogCompactor
     from raftdjango.node.raft.leader_facts import LeaderFacts
     from raftdjango.node.raft.loop import RaftLoop
-    from raftdjango.node.state import GroupState
+    from raftdjango.node.raft.state import GroupState
 
 FACTS_MS = 1000
 """How often the leader sends its facts."""

@@ -15,8 +15,8 @@ from raftdjango.entries import LEVEL, RaiseLevel
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdjango.node.proposals.pending import Proposals
-    from raftdjango.node.state import GroupState
+    from raftdjango.node.raft.proposals.pending import Proposals
+    from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 

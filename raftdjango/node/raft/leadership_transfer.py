@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from raftdjango.node.raft.loop import RaftLoop
-    from raftdjango.node.state import GroupState
+    from raftdjango.node.raft.state import GroupState
     from raftdjango.write_lock.node import Locks
 
 SETTLED_MS = 10_000

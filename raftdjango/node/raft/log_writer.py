@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import data_bytes
 from raftdjango.node.limits import LOG_INLINE_BYTES_MAX, LOG_INLINE_ENTRIES_MAX, LOG_INLINE_S
-from raftdjango.node.raft.pace import Pace
+from raftdjango.node.pace import Pace
 
 if TYPE_CHECKING:
     import asyncio

@@ -18,15 +18,15 @@ from raftcore.effects import ReadReady
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, encode_command
 from raftdjango.node.limits import REFRESHES_MAX
-from raftdjango.node.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftcore.effects import ReadRefused
     from raftdjango.applier import Applied
-    from raftdjango.node.proposals.pending import Proposals
-    from raftdjango.node.state import GroupState
+    from raftdjango.node.raft.proposals.pending import Proposals
+    from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Protocol
 from raftcore.storage.errors import StorageError
 from raftcore.types import EntryKind
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.node.feed.feed import FeedGap
+from raftdjango.node.archiving.feed import FeedGap
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.node.stuck.decision import rejections_in
-from raftdjango.node.transport.batches import ITEM_BYTES
+from raftdjango.node.link.batches import ITEM_BYTES
+from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.wire.replica_pb2 import Entries, Position
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from raftcore.storage.protocol import LogStore
     from raftdjango.applier import Applied
-    from raftdjango.node.state import GroupState
+    from raftdjango.node.raft.state import GroupState
 
 BATCH_BYTES = 256 * 1024
 """A source sends so many bytes of entries in one frame, or else a single entry."""

@@ -7,8 +7,8 @@ import logging
 from collections import deque
 from typing import TYPE_CHECKING
 
-from raftdjango.node.transport.batches import OVERHEAD_BYTES, PIECE_BYTES
-from raftdjango.node.transport.stream import SignedStream
+from raftdjango.node.link.batches import OVERHEAD_BYTES, PIECE_BYTES
+from raftdjango.node.link.stream import SignedStream
 from raftdjango.wire.replica_pb2 import Frame, Piece
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.node.bootstrap.precedence import ORIGIN_BYTES, recoveries
+from raftdjango.node.members.precedence import ORIGIN_BYTES, recoveries
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -19,9 +19,15 @@ from raftdjango.applier import open_database
 from raftdjango.client import proposal_ids
 from raftdjango.client.damage_report import report_damage
 from raftdjango.entries import Command, Compare, encode_command
+from raftdjango.node.database.comparing import (
+    PEER_TIMEOUT_S,
+    POLL_S,
+    RETRY_S,
+    RETRY_SOON_S,
+    digests_of,
+)
+from raftdjango.node.database.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.node.replica.uplink import SourceLost
-from raftdjango.node.verify.compare import PEER_TIMEOUT_S, POLL_S, RETRY_S, RETRY_SOON_S, digests_of
-from raftdjango.node.verify.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.sql.integrity import find_damage
 from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.worker_pb2 import Propose, Request

@@ -14,7 +14,7 @@ from collections import deque
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING, BinaryIO
 
-from raftdjango.node.health.free_space import shortage
+from raftdjango.files.space import shortage
 from raftdjango.node.replica.uplink import SourceLost
 from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.replica_pb2 import Entries

@@ -20,16 +20,16 @@ from raftdjango.applier import Applier, EnvironmentFault, Locked, open_database
 from raftdjango.applier.restoring import FileMissing, copy_into
 from raftdjango.client.damage_report import drop_damage_report, is_damage_reported, report_damage
 from raftdjango.entries import MemberRole, member_name
+from raftdjango.files.space import is_full
+from raftdjango.node.database.applier_runner import ApplierRunner
+from raftdjango.node.database.aside import is_lost, set_database_aside
+from raftdjango.node.database.damage import CHECK_AGAIN_S, check_file, file_identities
+from raftdjango.node.database.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.healing.aside import is_lost, set_database_aside
-from raftdjango.node.healing.watch import CHECK_AGAIN_S, check_file, file_identities
-from raftdjango.node.health.free_space import is_full
-from raftdjango.node.members.table import read_members
-from raftdjango.node.raft.applier_runner import ApplierRunner
+from raftdjango.node.raft.opening import APPLIER_LOCK_TIMEOUT_S
 from raftdjango.node.replica.applied import position_of
-from raftdjango.node.startup import APPLIER_LOCK_TIMEOUT_S
-from raftdjango.node.verify.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.sql.integrity import describe, may_be_damage
+from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import AppliedState, proposal_at, read_state
 from raftdjango.wire.replica_pb2 import Position
 
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
 
     from raftdjango.entries import Command
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.node.members.table import MemberRow
-    from raftdjango.node.raft.applier_runner import AppliedBatch
+    from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.replica.state import ReplicaState
+    from raftdjango.system_tables.members import MemberRow
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -1,7 +1,7 @@
 """Keeps a replica's database in step with the cluster's, through one source after another.
 
 `Follower.run` has the whole life of a group: it opens the database, connects to the source that
-`node/tree/` has chosen, takes a copy if it needs one, and applies entries until the source is lost.
+`node/replica/tree/` has chosen, takes a copy if it needs one, and applies entries until the source is lost.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import remove_database
 from raftdjango.entries import LEVEL
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.link.signing import Signer
 from raftdjango.node.replica.applied import decode_entries, size_of
 from raftdjango.node.replica.channel import REPLICA, WINDOW_BYTES
 from raftdjango.node.replica.clusters import Lineage
 from raftdjango.node.replica.copying import Spool, download
 from raftdjango.node.replica.database import GONE_BACK, RECOVERED
 from raftdjango.node.replica.uplink import SourceLost, Uplink
-from raftdjango.node.transport.signing import Signer
 from raftdjango.wire.replica_pb2 import Follow, Frame, SourceFacts
 
 if TYPE_CHECKING:

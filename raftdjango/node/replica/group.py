@@ -8,12 +8,12 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.node.health.long_entry import LongEntry
-from raftdjango.node.health.readiness import READY_LAG_MAX
-from raftdjango.node.health.sqlite_lock_holder import LOCK_WAIT_S, process_with_lock
-from raftdjango.node.health.summary import of_replica
+from raftdjango.node.database.copies import SnapshotSender
+from raftdjango.node.database.long_entry import LongEntry
+from raftdjango.node.database.sqlite_lock_holder import LOCK_WAIT_S, process_with_lock
 from raftdjango.node.limits import DRAIN_S
 from raftdjango.node.raft.leadership_transfer import until
+from raftdjango.node.raft.state import outage_s
 from raftdjango.node.replica.applied import Tail
 from raftdjango.node.replica.comparing import Comparer
 from raftdjango.node.replica.database import ReplicaDatabase
@@ -21,10 +21,10 @@ from raftdjango.node.replica.follower import Follower
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.source import Source
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.snapshots.send import SnapshotSender
-from raftdjango.node.state import outage_s
-from raftdjango.node.tree.exchange import Facts, TreeExchange
-from raftdjango.node.worker_socket.server import WorkerSocket
+from raftdjango.node.replica.tree.exchange import Facts, TreeExchange
+from raftdjango.node.status.readiness import READY_LAG_MAX
+from raftdjango.node.status.summary import of_replica
+from raftdjango.node.workers.server import WorkerSocket
 from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.replica_pb2 import SourceFacts
 

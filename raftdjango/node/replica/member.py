@@ -9,10 +9,10 @@ from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.replica_pb2 import SourceFacts
 
 if TYPE_CHECKING:
-    from raftdjango.node.health.readiness import Readiness
-    from raftdjango.node.snapshots.send import SnapshotSender
-    from raftdjango.node.state import GroupState
-    from raftdjango.node.verify.compare import Verifier
+    from raftdjango.node.database.comparing import Verifier
+    from raftdjango.node.database.copies import SnapshotSender
+    from raftdjango.node.raft.state import GroupState
+    from raftdjango.node.status.readiness import Readiness
 
 
 def member_facts(state: GroupState, readiness: Readiness) -> SourceFacts:

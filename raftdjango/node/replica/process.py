@@ -16,11 +16,12 @@ from raftdjango.client.local_database import local_state
 from raftdjango.client.lost_database import note_database, noted_database
 from raftdjango.client.replica_marker import mark_as_replica
 from raftdjango.conf import NODE_ID_VARIABLE
-from raftdjango.node.data_dir import DataDirLock, check_socket_path, sync_folder
+from raftdjango.files.durable import sync_folder
+from raftdjango.node.data_dir import DataDirLock, check_socket_path
+from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.healing.aside import is_lost
-from raftdjango.node.http.address import is_loopback
-from raftdjango.node.http.server import HttpServer
+from raftdjango.node.link.http.address import is_loopback
+from raftdjango.node.link.http.server import HttpServer
 from raftdjango.node.replica.group import ReplicaGroup
 from raftdjango.node.startup_checks import check_file, check_rights
 

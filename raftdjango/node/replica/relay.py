@@ -17,8 +17,8 @@ import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.node.proposals.pending import NOTICE_S
-from raftdjango.node.worker_socket.sessions import WAIT_S_MAX, check_hello, refuse_old_worker
+from raftdjango.node.raft.proposals.pending import NOTICE_S
+from raftdjango.node.workers.sessions import WAIT_S_MAX, check_hello, refuse_old_worker
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.wire.worker_pb2 import Answer, LockState, Refusal, Request, Unlock
 from raftdjango.write_lock.node import LAG_MAX
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.node.replica.state import ReplicaState
-    from raftdjango.node.worker_socket.frames import ParsedRequest
-    from raftdjango.node.worker_socket.server import Answering
+    from raftdjango.node.workers.frames import ParsedRequest
+    from raftdjango.node.workers.server import Answering
 
 LAPSE_S = 0.5
 """A replica that cannot use a grant of the write lock within this time gives the lock back."""

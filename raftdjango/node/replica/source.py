@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.node.feed.feed import FeedGap
+from raftdjango.node.archiving.feed import FeedGap
+from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
 from raftdjango.node.replica.applied import encode_entries, position_of, size_of
 from raftdjango.node.replica.channel import SOURCE, WINDOW_BYTES, Channel
-from raftdjango.node.transport.signing import PeerIdentity, Signer, frame_keys
-from raftdjango.node.worker_socket.frames import parse_frame, parse_large_frame
-from raftdjango.node.worker_socket.server import LARGE_FRAME_BYTES, Answering
+from raftdjango.node.workers.frames import parse_frame, parse_large_frame
+from raftdjango.node.workers.server import LARGE_FRAME_BYTES, Answering
 from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.replica_pb2 import Frame, Position, Relayed, SourceFacts
 from raftdjango.wire.worker_pb2 import Answer, Request
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from raftdjango.conf import Settings
+    from raftdjango.node.link.signing import Envelope
     from raftdjango.node.replica.applied import AppliedEntries
-    from raftdjango.node.transport.signing import Envelope
-    from raftdjango.node.worker_socket.server import Session
+    from raftdjango.node.workers.server import Session
     from raftdjango.wire.replica_pb2 import Follow
 
 logger = logging.getLogger("raftdjango.node")
@@ -69,7 +69,7 @@ class Source:
     copy_part: Callable[[CopyPart], CopyPart]
     """Answers a request for a copy or for digests, in a thread."""
     answer_report: Callable[[bytes], bytes]
-    """Answers a replica that reports or looks for a source: see `node/tree/`."""
+    """Answers a replica that reports or looks for a source: see `node/replica/tree/`."""
     streams: set[Downlink] = field(default_factory=set)
     _batch: EncodedBatch | None = None
     _is_closed = _is_sending_due = False

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
-from raftdjango.node.transport.calls import (
+from raftdjango.node.link.client import (
     NO_STREAM,
     CallRefused,
     Peer,
     describe_failure,
     open_stream,
 )
-from raftdjango.node.transport.signing import PeerIdentity, SignatureRefused, frame_keys
+from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, frame_keys
+from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
 from raftdjango.wire.old_releases import OLD_RELEASES, UPGRADE
 from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.replica_pb2 import Frame
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.conf import Settings
-    from raftdjango.node.transport.calls import OpenedStream
-    from raftdjango.node.transport.signing import Signer
+    from raftdjango.node.link.client import OpenedStream
+    from raftdjango.node.link.signing import Signer
 
 ADVICE = {
     "http_404": f"If it runs {OLD_RELEASES}: {UPGRADE}",

@@ -1,1 +1,0 @@
-"""The feed of committed entries, which the archive reads."""

@@ -1,0 +1,413 @@
+"""Makes signed HTTP requests to a peer, and verifies the responses.
+
+`PostClient` sends ordinary POST requests and blocks, so it is for threads. `open_stream` runs on
+the event loop, and asks the peer to upgrade the connection to a stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import ssl
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import urlsplit
+
+import certifi
+import h11
+import requests
+from aiohappyeyeballs import start_connection
+from google.protobuf.message import DecodeError
+from requests.adapters import HTTPAdapter
+
+from raftcore.errors import Malformed
+from raftdjango.node.link.batches import decode_batch
+from raftdjango.node.link.http.tls import UnusableFile, client_context, explain
+from raftdjango.node.link.http.wire import exchange
+from raftdjango.node.link.lookup import HostLookup
+from raftdjango.node.link.signing import RESPONSE_HEADER
+from raftdjango.node.link.sockets import sending_at_once, streams_of
+from raftdjango.node.link.stream import SILENT
+from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftdjango.node.link.interface import PeerItem
+    from raftdjango.node.link.signing import Envelope, PeerIdentity, Signer
+
+logger = logging.getLogger("raftdjango.node")
+
+CONTENT_TYPE = "application/x-protobuf"
+PROTOCOL = "raftdjango"
+"""The name of the stream protocol in the `Upgrade` header."""
+ATTEMPTS = 3
+"""How often a request is sent at most. It is repeated when the peer has a new boot id."""
+UNREACHABLE = "unreachable"
+"""The failure code for a peer that did not respond at all."""
+NO_STREAM = "no_stream"
+"""The code with which a peer refuses a request for a stream that came without `Upgrade`."""
+UNKNOWN_GROUP = "unknown_group"
+"""The code with which a peer says that its settings lack the database."""
+LACKS_GROUP = "it does not have this database. Restart it with the same DATABASES"
+BAD_GATEWAY = (502, 503, 504)
+"""The statuses with which proxies say that the server behind them does not answer."""
+SECONDS_PER_MEBIBYTE = 2.0
+"""A request's timeout grows by this much with its size. Entries cannot cross a slower network."""
+CONNECT_S = 2.0
+OTHER_ADDRESS_S = 0.25
+"""If a connection takes longer than this, the host's next IP address is tried in parallel."""
+ANSWER_BYTES_MAX = 8 * 1024 * 1024
+"""The size of the largest response that the protocol allows."""
+
+
+class CallRefused(Exception):
+    """The peer refused a request, or sent a response that is not valid."""
+
+    def __init__(
+        self, code: str, detail: str, sender: PeerIdentity | None = None, applied_index: int = 0
+    ) -> None:
+        super().__init__(detail)
+        self.code = code
+        self.detail = detail
+        self.sender = sender
+        """The node that refused, or None if the response was not signed."""
+        self.applied_index = applied_index
+        """That node's applied index at the time, or 0 if it did not say."""
+
+
+class Peer:
+    """The state that all connections to one peer share: its URL, its boot id and its failures."""
+
+    def __init__(
+        self,
+        node_id: str,
+        addresses: Sequence[str],
+        path: str,
+        *,
+        ca_file: str = "",
+        certified_host: str | None = None,
+    ) -> None:
+        """`addresses` are the URLs at which the peer may be reached, the most likely one first.
+
+        `certified_host` is the host that its certificate must name, by default that of the URL.
+        """
+        self.node_id = node_id
+        self.ca_file = ca_file
+        self.certified_host = certified_host
+        self._addresses = tuple(address.rstrip("/") for address in addresses)
+        self.url = self._addresses[0]
+        """The address that is in use now."""
+        self.path = path
+        self.boot = b""
+        self._lookups: dict[tuple[str, int], HostLookup] = {}
+        self._failures: dict[tuple[str, str], tuple[str, str]] = {}
+        """The code and the text of the last failure, by lane and URL."""
+        self._has_logged = False
+
+    def move(self, addresses: Sequence[str]) -> bool:
+        """Replace the peer's addresses. If they differ, begin with the first and return True."""
+        moved = tuple(address.rstrip("/") for address in addresses)
+        if moved == self._addresses:
+            return False
+        self._addresses, self.url, self._has_logged = moved, moved[0], False
+        self._failures = {key: was for key, was in self._failures.items() if key[1] in moved}
+        return True
+
+    def try_next_address(self, url: str) -> None:
+        """Switch to the peer's next address, unless `url` is no longer the one in use."""
+        if url == self.url:
+            place = self._addresses.index(url) + 1
+            self.url = self._addresses[place % len(self._addresses)]
+
+    def lookup(self, host: str, port: int) -> HostLookup:
+        """Return the look-up of a host, which all connections to this peer share."""
+        return self._lookups.setdefault((host, port), HostLookup(host, port))
+
+    def note_response(self, lane: str) -> None:
+        """Record that the peer responded on a lane. Log it on first contact and on recovery."""
+        if self._has_logged and not self._failures:
+            return
+        self._has_logged = True
+        self._failures = {key: was for key, was in self._failures.items() if key[0] != lane}
+        if not self._failures:
+            logger.info("Peer %s (%s) answers.", self.node_id, self.url)
+
+    def note_failure(self, lane: str, code: str, why: str, url: str = "") -> None:
+        """Record a failure or a refusal on a lane. Log it unless it is already recorded.
+
+        `url` is the address that failed, by default the one in use.
+        """
+        self._has_logged, url = True, url or self.url
+        known = [was[0] for key, was in self._failures.items() if key[1] == url]
+        self._failures[lane, url] = code, why
+        if code not in known:
+            logger.warning("Peer %s (%s): %s", self.node_id, url, why)
+
+    @property
+    def lacks_group(self) -> bool:
+        """Whether the peer has last answered that it does not have the database."""
+        return any(code == UNKNOWN_GROUP for code, _ in self._failures.values())
+
+    def fault(self) -> str:
+        """Describe what is wrong with the connections, unless the peer is merely not there."""
+        faults = {
+            url: why
+            for (_, url), (code, why) in self._failures.items()
+            if code not in (UNREACHABLE, SILENT)
+        }
+        return "; ".join(f"at {url}: {why.rstrip('.')}" for url, why in faults.items())
+
+
+class Reply(NamedTuple):
+    """The contents of a successful response whose signature is verified."""
+
+    sender: PeerIdentity
+    items: list[PeerItem]
+    copy: CopyPart | None = None
+    join: Join | None = None
+    cluster: ClusterFacts | None = None
+
+
+class SignedRequest:
+    """The headers for one POST request with `batch` as its body, and the check of its response."""
+
+    def __init__(
+        self, peer: Peer, signer: Signer, identity: PeerIdentity, batch: bytes, path: str = ""
+    ) -> None:
+        self._peer = peer
+        self._path = path or peer.path
+        self._signer = signer
+        authorization, self.envelope = signer.sign_request(
+            "POST", self._path, batch, sender=identity, receiver=peer.node_id, boot=peer.boot
+        )
+        self.headers = {"Content-Type": CONTENT_TYPE, "Authorization": authorization}
+
+    def reply(self, status: int, headers: Mapping[str, str], content: bytes) -> Reply | None:
+        """Verify and decode the response. Return None if the peer has a new boot id: send again.
+
+        Raise `CallRefused` for an error response, and `SignatureRefused` for a bad signature.
+        """
+        header = headers.get(RESPONSE_HEADER.lower())
+        if header is None:
+            # Anyone could have sent an unsigned response, so it is only good for the log.
+            raise _unsigned_refusal(status, content)
+        peer = self._peer
+        envelope = self._signer.verify_response(
+            status, self._path, header, content, request=self.envelope
+        )
+        if peer.boot != envelope.boot:
+            peer.boot = envelope.boot
+        if status in (200, 101):
+            return _parse_reply(envelope.sender, content)
+        fields = _json(content)
+        if fields.get("code") == "stale_boot":
+            return None
+        code, detail = str(fields.get("code", "refused")), str(fields.get("detail", "refused"))
+        index = fields.get("applied_index")
+        raise CallRefused(code, detail, envelope.sender, index if isinstance(index, int) else 0)
+
+
+def _parse_reply(sender: PeerIdentity, content: bytes) -> Reply:
+    if not content:
+        return Reply(sender, [])
+    try:
+        batch = Batch.FromString(content)
+        items = decode_batch(batch)
+    except (DecodeError, Malformed) as error:
+        raise CallRefused("malformed", f"its answer cannot be read ({error})") from error
+    return Reply(
+        sender,
+        items,
+        batch.copy if batch.HasField("copy") else None,
+        batch.join if batch.HasField("join") else None,
+        batch.cluster if batch.HasField("cluster") else None,
+    )
+
+
+def _json(content: bytes) -> dict[str, Any]:
+    try:
+        fields = json.loads(content)
+    except ValueError:
+        return {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def _unsigned_refusal(status: int, content: bytes) -> CallRefused:
+    fields = _json(content)
+    if fields.get("code") == "bad_signature":
+        why = "it has another secret. Set the same RAFTDJANGO['SECRET'] on every node"
+        return CallRefused(f"http_{status}", why)
+    if fields.get("code") == UNKNOWN_GROUP:
+        return CallRefused(UNKNOWN_GROUP, LACKS_GROUP)
+    detail = str(fields.get("detail", ""))[:500]
+    if status in BAD_GATEWAY and not detail:
+        return CallRefused(UNREACHABLE, f"not reachable (its proxy answers {status})")
+    if status == 400 and b"HTTPS" in content and not detail:
+        # nginx and Caddy say this in words of their own.
+        detail = "This port speaks TLS only. Call it at an https address."
+    detail = detail or "something that is no raftnode's answer"
+    return CallRefused(f"http_{status}", f"answered {status}, unsigned: {detail}")
+
+
+def describe_failure(error: OSError) -> tuple[str, str]:
+    """Return a code and a text for a failed connection. The code is `UNREACHABLE` unless it is a
+    fault of TLS.
+    """
+    # `requests` wraps the system's error several times.
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, UnusableFile | ssl.SSLError):
+        error = cause if isinstance(cause, OSError) else error
+        is_wrapper = type(cause).__module__.startswith(("requests", "urllib3"))
+        cause = (cause.__cause__ or cause.__context__) if is_wrapper else None
+    if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        return UNREACHABLE, "not reachable (it closed the connection)"
+    if cause is not None:
+        why = explain(cause) if isinstance(cause, ssl.SSLError) else str(cause)
+        return why, why
+    # asyncio's text omits that a connection was refused.
+    is_of_system = error.errno is not None and error.errno > 0
+    why = os.strerror(error.errno or 0) if is_of_system else error.strerror or str(error)
+    return UNREACHABLE, f"not reachable ({why or type(error).__name__})"
+
+
+# -- POST ------------------------------------------------------------------------------------------
+
+
+def new_session(ca_file: str, certified_host: str | None = None) -> requests.Session:
+    """Return a session for calling a node. The arguments are those of `Peer`."""
+    session = requests.Session()
+    session.trust_env = False  # Ignore HTTP_PROXY, which is meant for the internet.
+    session.verify = str(ca_file) or certifi.where()
+    session.headers.clear()
+    adapter = HTTPAdapter(pool_maxsize=1, max_retries=0)
+    adapter.poolmanager.connection_pool_kw["server_hostname"] = certified_host
+    for scheme in ("http://", "https://"):
+        session.mount(scheme, adapter)
+    return session
+
+
+class PostClient:
+    """Sends POST requests to one peer, one at a time. It blocks, so it is for threads."""
+
+    def __init__(self, timeout_s: float, peer: Peer, signer: Signer) -> None:
+        self._timeout_s = timeout_s
+        self._peer = peer
+        self._signer = signer
+        self._session = new_session(peer.ca_file, peer.certified_host)
+
+    def stop(self) -> None:
+        """Close the connection, as soon as a request in flight has ended."""
+        # A connection that is in use is closed when it returns to the closed pool.
+        self._session.close()
+
+    def post(self, batch: bytes, identity: PeerIdentity) -> Reply:
+        """Send a batch, and return the peer's reply.
+
+        Raise `CallRefused`, `SignatureRefused`, or `requests.RequestException` (an `OSError`).
+        """
+        # `requests` applies the timeout for connecting to sending as well.
+        timeout_s = self._timeout_s + len(batch) / 2**20 * SECONDS_PER_MEBIBYTE
+        for _ in range(ATTEMPTS):
+            request = SignedRequest(self._peer, self._signer, identity, batch)
+            response = self._session.post(
+                self._peer.url + self._peer.path,
+                data=batch,
+                headers=request.headers,
+                timeout=timeout_s,
+                allow_redirects=False,
+                stream=True,
+            )
+            headers = {name.lower(): value for name, value in response.headers.items()}
+            with response:
+                content = b""
+                for part in response.iter_content(64 * 1024):
+                    content += part
+                    if len(content) > ANSWER_BYTES_MAX:
+                        raise ConnectionError("the answer is too long")
+            reply = request.reply(response.status_code, headers, content)
+            if reply is not None:
+                return reply
+        raise CallRefused("stale_boot", "it keeps changing its boot id")
+
+
+# -- streams ---------------------------------------------------------------------------------------
+
+
+class OpenedStream(NamedTuple):
+    """A connection that the peer has agreed to upgrade to a stream."""
+
+    sender: PeerIdentity
+    """The peer's identity."""
+    request: Envelope
+    writer: asyncio.StreamWriter
+    data: bytes
+    """The bytes that were read beyond the end of the HTTP response."""
+
+
+async def open_stream(
+    peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
+) -> OpenedStream:
+    """Ask a peer for a stream, or raise `CallRefused`, `SignatureRefused` or `OSError`."""
+    try:
+        return await _ask_for_stream(peer, lane, signer, identity, batch)
+    except CallRefused as refusal:
+        if refusal.code != NO_STREAM:
+            raise
+    # HAProxy removes the header `Upgrade` from a request that has a body. The peer has read the
+    # batch by now, so ask again without it.
+    return await _ask_for_stream(peer, lane, signer, identity, b"")
+
+
+async def _ask_for_stream(
+    peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
+) -> OpenedStream:
+    # The peer's other lane may switch to another address meanwhile.
+    path, url = f"{peer.path}/{lane}", urlsplit(peer.url)
+    host, is_tls = url.hostname or "", url.scheme == "https"
+    found = await peer.lookup(host, url.port or (443 if is_tls else 80)).addresses()
+    tls = client_context(peer.ca_file) if is_tls else None
+    for _ in range(ATTEMPTS):
+        async with asyncio.timeout(CONNECT_S):
+            reader, writer = await _connect(found, tls, host)
+            try:
+                request = SignedRequest(peer, signer, identity, batch, path)
+                headers = {"Host": url.netloc, "Connection": "Upgrade", "Upgrade": PROTOCOL}
+                head = h11.Request(
+                    method="POST",
+                    target=path,
+                    headers=[
+                        *{**headers, **request.headers, "Content-Length": str(len(batch))}.items()
+                    ],
+                )
+                answer = await exchange(reader, writer, head, batch)
+                reply = request.reply(answer.status, answer.headers, answer.body)
+                if reply is not None and answer.status == 101:
+                    return OpenedStream(reply.sender, request.envelope, writer, answer.rest)
+            except BaseException:
+                writer.transport.abort()
+                raise
+        writer.transport.abort()
+    raise CallRefused("stale_boot", "it keeps changing its boot id")
+
+
+async def _connect(
+    found: list[Any], tls: ssl.SSLContext | None, host: str
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the first of the host's IP addresses that responds. Some may drop all packets."""
+    connection = await start_connection(found, happy_eyeballs_delay=OTHER_ADDRESS_S)
+    try:
+        reader, writer = await streams_of(connection)
+    except BaseException:
+        connection.close()
+        raise
+    if tls is not None:
+        # Once TLS has begun, the transport below it is out of reach.
+        plain = sending_at_once(writer.transport)
+        try:
+            await writer.start_tls(tls, server_hostname=host)
+        except BaseException:
+            plain.abort()
+            raise
+    return reader, writer

@@ -1,0 +1,246 @@
+"""A stream is a lasting connection on which two nodes send each other batches, in frames.
+
+A frame consists of a length, a counter, a message authentication code (MAC) and a `Batch`. Each
+connection has its own keys, and the counter of each direction has no gaps, so no frame can be
+changed, dropped or replayed unnoticed. A bad frame ends the stream, and the nodes open a new one.
+Frames are not acknowledged.
+
+An idle stream sends an empty frame a few times a second, so silence means that the peer is dead or
+cut off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import replace
+from hashlib import blake2b
+from hmac import compare_digest
+from struct import Struct
+from typing import TYPE_CHECKING, Protocol
+
+from google.protobuf.message import DecodeError
+
+from raftcore.errors import Malformed
+from raftdjango.node.link.batches import Assembly, decode_batch
+from raftdjango.node.link.roster import PeerRefused
+from raftdjango.node.link.sockets import sending_at_once
+from raftdjango.wire.peer_pb2 import Batch, NodeIdentity
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftdjango.node.link.interface import PeerItem
+    from raftdjango.node.link.signing import PeerIdentity
+
+logger = logging.getLogger("raftdjango.node")
+
+HEADER = Struct(">IQ16s")
+"""A frame's header: the batch's length, the counter, and the MAC over both and the batch."""
+SIGNED_HEADER = Struct(">IQ")
+"""The part of the header that the MAC covers."""
+FRAME_BYTES_MAX = 512 * 1024
+"""The size of the largest batch in one frame."""
+SILENT = "silent"
+"""The code of a stream that has ended because nothing arrived."""
+SILENT_TICKS_MAX = 4
+"""A stream ends after this many keepalive intervals without a byte from the peer."""
+
+
+class StreamOwner(Protocol):
+    """The callbacks through which a stream reports to its lane."""
+
+    @property
+    def identity(self) -> PeerIdentity:
+        """The identity that this node sends with its messages."""
+
+    def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
+        """Handle items from the peer, or raise `PeerRefused` to end the stream."""
+
+    def on_writable(self, stream: PeerStream) -> None:
+        """Resume sending, because the stream accepts data again."""
+
+    def on_end(self, stream: PeerStream, code: str, why: str) -> None:
+        """Handle the end of the stream. `code` is empty if the peer or the network ended it."""
+
+
+class SignedStream(asyncio.Protocol):
+    """One end of a stream, whatever its frames contain. It is used on the event loop only."""
+
+    def __init__(self, keys: tuple[bytes, bytes], *, keepalive_s: float) -> None:
+        """`keys` are the MAC keys for outgoing and for incoming frames, in that order."""
+        self.is_writable = False
+        """Whether the socket has accepted all that was written so far."""
+        self._out_key, self._in_key = (blake2b(key=key, digest_size=16) for key in keys)
+        self._sent = self._received = 0
+        self._buffer = bytearray()
+        self._keepalive_s = keepalive_s
+        self._silent_ticks = 0
+        self._has_written = False
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._writer: asyncio.StreamWriter | None = None
+        self._transport: asyncio.Transport | None = None
+
+    def begin(self, writer: asyncio.StreamWriter, data: bytes = b"") -> None:
+        """Take over a connection after the HTTP upgrade. `data` was read from it already."""
+        self._writer = writer  # A writer that is garbage collected closes its connection.
+        self._transport = sending_at_once(writer.transport)
+        self._transport.set_protocol(self)
+        self.is_writable = True
+        self._schedule_tick()
+        if data:
+            self.data_received(data)
+
+    def end(self, code: str = "stopped", why: str = "") -> None:
+        """Close the connection, and tell the owner why."""
+        if self._transport is not None:
+            transport, self._transport = self._transport, None
+            self.is_writable = False
+            if self._timer is not None:
+                self._timer.cancel()
+            transport.abort()
+            self._on_end(code, why)
+
+    # -- out -----------------------------------------------------------------------------------
+
+    def write(self, batch: bytes) -> None:
+        """Send these bytes in one frame."""
+        if self._transport is None:
+            return
+        self._sent += 1
+        self._has_written = True
+        mac = _mac(self._out_key, self._sent, batch)
+        self._transport.write(HEADER.pack(len(batch), self._sent, mac) + batch)
+
+    def pause_writing(self) -> None:
+        """Stop accepting batches, because the peer or the network does not keep up."""
+        self.is_writable = False
+
+    def resume_writing(self) -> None:
+        """Accept batches again, because the socket has taken all that was written."""
+        if self._transport is not None:
+            self.is_writable = True
+            self._on_writable()
+
+    def _schedule_tick(self) -> None:
+        """Set the keepalive timer. All streams tick at the same moment, so the node wakes once."""
+        # The extra tenth allows for a timer that fired early by the clock's resolution.
+        number = int(self._loop.time() / self._keepalive_s + 1.1)
+        self._timer = self._loop.call_at(number * self._keepalive_s, self._on_tick)
+
+    def _on_tick(self) -> None:
+        self._schedule_tick()
+        self._silent_ticks += 1
+        if self._silent_ticks > SILENT_TICKS_MAX:
+            self.end(SILENT, "nothing is heard from it")
+        elif self.is_writable and not self._has_written:
+            self.write(b"")
+        self._has_written = False
+
+    # -- in ------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        """Verify and deliver every complete frame."""
+        self._silent_ticks = 0
+        buffer = self._buffer
+        buffer += data
+        while self._transport is not None and len(buffer) >= HEADER.size:
+            size, counter, mac = HEADER.unpack_from(buffer)
+            if size > FRAME_BYTES_MAX:
+                self.end("too_large", f"it sent a frame of {size} bytes")
+                return
+            end = HEADER.size + size
+            if len(buffer) < end:
+                return
+            batch = bytes(memoryview(buffer)[HEADER.size : end])
+            del buffer[:end]
+            self._received += 1
+            if counter != self._received:
+                self.end("replayed", f"it sent frame {counter} in place of {self._received}")
+            elif not compare_digest(mac, _mac(self._in_key, counter, batch)):
+                self.end("bad_signature", "it sent a frame whose signature does not fit")
+            elif batch:
+                self._on_frame(batch)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End the stream, because the peer or the network has closed the connection."""
+        self.end("")
+
+    def _on_frame(self, data: bytes) -> None:
+        raise NotImplementedError
+
+    def _on_writable(self) -> None:
+        raise NotImplementedError
+
+    def _on_end(self, code: str, why: str) -> None:
+        raise NotImplementedError
+
+
+class PeerStream(SignedStream):
+    """One end of a stream between two members, whose frames are batches."""
+
+    def __init__(
+        self,
+        owner: StreamOwner,
+        sender: PeerIdentity,
+        keys: tuple[bytes, bytes],
+        *,
+        large_bytes_max: int,
+        keepalive_s: float,
+    ) -> None:
+        super().__init__(keys, keepalive_s=keepalive_s)
+        self._owner = owner
+        self._sender = sender
+        self._sent_identity: PeerIdentity | None = None
+        self._assembly = Assembly(large_bytes_max)
+
+    def write(self, batch: bytes) -> None:
+        """Send a batch in one frame, together with this node's identity if that has changed."""
+        identity = self._owner.identity
+        if identity is not self._sent_identity:
+            self._sent_identity = identity
+            update = NodeIdentity(
+                cluster=identity.cluster, logged=identity.logged, nodes_digest=identity.nodes_digest
+            )
+            # Protobuf merges concatenated messages into one.
+            batch += Batch(identity=update).SerializeToString()
+        super().write(batch)
+
+    def _on_writable(self) -> None:
+        self._owner.on_writable(self)
+
+    def _on_end(self, code: str, why: str) -> None:
+        self._owner.on_end(self, code, why)
+
+    def _on_frame(self, data: bytes) -> None:
+        try:
+            batch = Batch.FromString(data)
+            if batch.HasField("identity"):
+                update = batch.identity
+                self._sender = replace(
+                    self._sender,
+                    cluster=update.cluster,
+                    logged=update.logged,
+                    nodes_digest=update.nodes_digest,
+                )
+            if batch.HasField("fragment"):
+                items = self._assembly.add(batch.fragment)
+                if items is None:
+                    return
+            else:
+                items = decode_batch(batch)
+            self._owner.deliver(self._sender, items)
+        except PeerRefused as refusal:
+            self.end(refusal.code, refusal.detail)
+        except (DecodeError, Malformed) as error:
+            self.end("malformed", f"it sent a frame that is no batch: {error}")
+        except Exception as error:
+            logger.error("A batch could not be taken.", exc_info=error)
+            self.end("error", "this node failed to take a batch, see above")
+
+
+def _mac(key: blake2b, counter: int, batch: bytes) -> bytes:
+    mac = key.copy()
+    mac.update(SIGNED_HEADER.pack(len(batch), counter) + batch)
+    return mac.digest()

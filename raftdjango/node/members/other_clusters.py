@@ -1,0 +1,204 @@
+"""Notices another cluster among the machines that this node knows, and takes one out of service.
+
+Once a second a node exchanges `ClusterFacts` with each machine in `NODES` or in the table of members
+that it has not admitted as a member. In a sound cluster there is none. Only a cluster that has a
+leader makes another yield, so a former member that returns after `raftctl recover` does no harm. A
+node that yields tells its fellow members, since they may not reach the other cluster themselves.
+
+Nothing is stored: the state ends when the other cluster has been silent for a while.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from raftdjango.entries import MemberRole
+from raftdjango.node.members.precedence import (
+    describe_conflict,
+    describe_leaderless,
+    why_precedes,
+)
+from raftdjango.wire.peer_pb2 import ClusterFacts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftdjango.node.link.roster import Roster
+    from raftdjango.node.raft.state import GroupState
+
+logger = logging.getLogger("raftdjango.node")
+
+FIRST_ANSWERS_S = 3.0
+"""How long a start waits for the first answers. A silent name server takes much longer to fail."""
+REMEMBER_S = 8.0
+"""How long a verdict outlasts the other cluster's last answer. Most restarts are shorter."""
+REMEMBER_TOLD_S = 3.0
+"""How long a verdict lasts that a fellow member has passed on."""
+
+
+class _Outcome(Enum):
+    STAYS = auto()
+    YIELDS = auto()
+    """The node tells this to its fellow members."""
+    TOLD_TO_YIELD = auto()
+    MAY_YIELD = auto()
+    """The node has no leader, so its figures may be behind those of its cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Verdict:
+    other: ClusterFacts
+    outcome: _Outcome
+    """What becomes of this node's cluster."""
+    text: str
+    until: float
+
+
+class OtherClusters:
+    """What one group knows of other clusters. Used only on the event loop."""
+
+    def __init__(
+        self,
+        state: GroupState,
+        roster: Roster,
+        *,
+        url: str,
+        has_tables: Callable[[], bool],
+        is_admitted: Callable[[str], bool],
+        exchange: Callable[[str, str, ClusterFacts, Callable[[ClusterFacts | None], None]], None],
+    ) -> None:
+        """`url` is this node's address. `is_admitted` and `exchange` are the transport's."""
+        self._state = state
+        self._roster = roster
+        self._url = url
+        self._has_tables = has_tables
+        self._is_admitted = is_admitted
+        self._exchange = exchange
+        self._verdicts: dict[bytes, _Verdict] = {}
+        """By the id of the other cluster."""
+        self._logged: dict[bytes, bool] = {}
+        """Whether this cluster stays, as the log last said, by the id of the other cluster."""
+        self._asking: set[tuple[str, str]] = set()
+        is_alone = bool(state.cluster_id) and len(roster.members) == 1
+        self._unasked = {name for name, _ in roster.nodes if is_alone and name != state.machine}
+        """The machines whose first answer a cluster of one awaits before it serves.
+
+        It needs no election, so it would otherwise take writes before it has met anyone.
+        """
+        self._waits_until = state.now() + FIRST_ANSWERS_S
+        self._publish()
+
+    def tick(self) -> None:
+        """Forget old verdicts, and begin the exchanges that are due."""
+        state, roster = self._state, self._roster
+        for other, verdict in list(self._verdicts.items()):
+            if verdict.until < state.now():
+                del self._verdicts[other]
+                self._logged.pop(other, None)
+                logger.info(
+                    "Group %s: the conflict with cluster %s is over.", state.name, other.hex()[:8]
+                )
+        if self._waits_until < state.now():
+            self._unasked.clear()
+        self._publish()
+        if not state.cluster_id:
+            return
+        facts = self._facts()
+        members = [(name, row.url) for name, row in roster.members.items()]
+        for name, url in dict.fromkeys([*roster.nodes, *members]):
+            is_due = facts.HasField("yields_to") or not self._is_admitted(name)
+            if is_due and url and name != state.machine and (name, url) not in self._asking:
+                self._ask(name, url, facts)
+
+    def answer(self, theirs: ClusterFacts) -> ClusterFacts:
+        """Take the facts that another node has sent, and return this node's."""
+        mine = self._facts()
+        self._judge(mine, theirs)
+        self._publish()
+        return mine
+
+    def _ask(self, name: str, url: str, mine: ClusterFacts) -> None:
+        def answered(theirs: ClusterFacts | None) -> None:
+            self._asking.discard((name, url))
+            self._unasked.discard(name)
+            if theirs is not None:
+                self._judge(mine, theirs)
+            self._publish()
+
+        self._asking.add((name, url))
+        self._exchange(name, url, mine, answered)
+
+    def _facts(self) -> ClusterFacts:
+        state = self._state
+        members = self._roster.members
+        # A first member that has never run is only a name.
+        names = sorted(
+            name
+            for name, row in members.items()
+            if row.role is not MemberRole.LEAVING and (row.incarnation or name == state.machine)
+        )
+        verdicts = self._verdicts.values()
+        passed_on = (each.other for each in verdicts if each.outcome is _Outcome.YIELDS)
+        return ClusterFacts(
+            id=state.cluster_id,
+            url=self._url,
+            names=names,
+            applied_index=state.applied_index,
+            has_tables=self._has_tables(),
+            wants_to_join=state.wants_to_join and len(members) == 1,
+            has_leader=state.leader is not None and state.has_caught_up,
+            yields_to=next(passed_on, None),
+        )
+
+    def _judge(self, mine: ClusterFacts, theirs: ClusterFacts) -> None:
+        if not mine.id or not theirs.id:
+            return
+        if theirs.id == mine.id:
+            if theirs.HasField("yields_to"):
+                self._note(mine, theirs.yields_to, _Outcome.TOLD_TO_YIELD)
+        elif why_precedes(theirs, mine):
+            before = self._verdicts.get(theirs.id)
+            # An election in the other cluster does not end the state.
+            if theirs.has_leader or (before is not None and before.outcome is not _Outcome.STAYS):
+                self._note(mine, theirs, _Outcome.YIELDS if mine.has_leader else _Outcome.MAY_YIELD)
+            elif mine.has_leader:
+                self._note(mine, theirs, _Outcome.STAYS)
+        elif mine.has_leader:
+            self._note(mine, theirs, _Outcome.STAYS)
+
+    def _note(self, mine: ClusterFacts, other: ClusterFacts, outcome: _Outcome) -> None:
+        before = self._verdicts.get(other.id)
+        was = before.outcome if before is not None else None
+        # While the figures are close, the two must not take turns at writing. If both have yielded,
+        # their figures stand still, and one goes on when its verdict has expired.
+        if was in {_Outcome.YIELDS, _Outcome.TOLD_TO_YIELD} and outcome is _Outcome.STAYS:
+            return
+        if was is _Outcome.YIELDS and outcome is _Outcome.TOLD_TO_YIELD:
+            return
+        other.ClearField("yields_to")
+        stays = outcome is _Outcome.STAYS
+        if not stays:
+            text = describe_conflict(other, mine, self._state.name)
+        elif why_precedes(other, mine):
+            text = describe_leaderless(mine, other, self._state.name)
+        else:
+            text = describe_conflict(mine, other, self._state.name)
+        if mine.has_leader and other.has_leader and self._logged.get(other.id) != stays:
+            self._logged[other.id] = stays
+            logger.error("Group %s: %s.", self._state.name, text)
+        lasts_s = REMEMBER_TOLD_S if outcome is _Outcome.TOLD_TO_YIELD else REMEMBER_S
+        self._verdicts[other.id] = _Verdict(other, outcome, text, self._state.now() + lasts_s)
+
+    def _publish(self) -> None:
+        state, verdicts = self._state, self._verdicts.values()
+        lost = (each.text for each in verdicts if each.outcome is not _Outcome.STAYS)
+        state.yields = next(lost, "")
+        state.other_cluster = state.yields or next((each.text for each in verdicts), "")
+        state.looks_around = (
+            f"it asks {', '.join(sorted(self._unasked))} whether there is another cluster"
+            if self._unasked
+            else ""
+        )

@@ -1,0 +1,175 @@
+"""Says in one sentence whether the cluster is healthy, or what is wrong and what to do next.
+
+`raftctl status`, its exit code, the admin page and the metrics all show this result, and none of
+them judges by itself.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+from raftcore.quorum import majority
+from raftdjango.node.status.condition import DISK_HANGS, NO_LEADER, MemberState, sentence
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    Row = Mapping[str, Any]
+
+SILENT = (MemberState.DOWN, MemberState.UNKNOWN)
+SERVING = (MemberState.UP, MemberState.BEHIND)
+URGENCY = (MemberState.DIFFERS, MemberState.DOWN, MemberState.NOT_READY)
+"""The problems of members in these states come first, in this order."""
+
+
+class Health(StrEnum):
+    """The state of the cluster, from best to worst."""
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"
+    READ_ONLY = "read-only"
+    DOWN = "down"
+
+
+def summarize(status: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `health` of a status whose members have their states and problems."""
+    members = status["members"]
+    if not members or status.get("cluster_id") == "":
+        why = status.get("not_ready_reason") or "it is in no cluster yet"
+        return down(f"{status['node']} is not ready: {why}")
+    voters = [member for member in members if member.get("voter", True)]
+    needed = majority(len(voters))
+    survives = max(0, sum(member["state"] == MemberState.UP for member in voters) - needed)
+    outage = _outage(status, voters, needed)
+    problems = _distinct(_problems(members, can_commit=outage is None))
+    if outage:
+        return _health(Health.READ_ONLY, 0, _distinct([outage, *problems]))
+    problems += map(_awaited, sorted(status.get("expected") or ()))
+    if not _leaders(members):
+        problems.insert(0, _problem(None, "The members are electing a leader, and writes wait."))
+    if problems:
+        return _health(Health.DEGRADED, survives, problems)
+    if survives:
+        margin = f"survives the loss of {survives} more machine{'s' * (survives > 1)}."
+    else:
+        margin = "survives the loss of no machine with a vote. That takes three of them."
+    return _health(Health.HEALTHY, survives, [], f"Healthy: {margin}")
+
+
+def down(why: str) -> dict[str, Any]:
+    """Return the `health` of a cluster of which this machine knows no running member."""
+    return _health(Health.DOWN, 0, [_problem(None, sentence(why))])
+
+
+def of_replica(node: str, not_ready_reason: str, source: str) -> dict[str, Any]:
+    """Return the `health` that a replica knows without asking a member: its own."""
+    if not_ready_reason:
+        return down(f"{node} is not ready: {not_ready_reason}")
+    return _health(Health.HEALTHY, 0, [], f"Healthy: {node} is a replica, and follows {source}.")
+
+
+def _health(
+    state: Health, survives: int, problems: Sequence[Row], summary: str = ""
+) -> dict[str, Any]:
+    if problems:
+        first = problems[0]
+        summary = f"{state.capitalize()}: {first['text']} {first['next_step']}".rstrip()
+    return {"state": state.value, "survives": survives, "summary": summary, "problems": problems}
+
+
+def _problem(member: str | None, text: str, next_step: str = "") -> Row:
+    return {"member": member, "text": text, "next_step": next_step}
+
+
+def _leaders(members: Sequence[Row]) -> list[Row]:
+    return [each for each in members if each["role"] == "leader" and each["state"] not in SILENT]
+
+
+def _outage(status: Mapping[str, Any], voters: Sequence[Row], needed: int) -> Row | None:
+    """Return why the cluster cannot accept writes, or None if it can or soon will."""
+    members = status["members"]
+    lost = [member["id"] for member in voters if member["state"] == MemberState.DOWN]
+    if len(voters) - len(lost) < needed:
+        return _problem(
+            None,
+            f"{_listed(lost)} {'are' if len(lost) > 1 else 'is'} down or out of reach, and writes "
+            f"need {needed} of the {len(voters)} members with a vote.",
+            "Start the missing raftnodes, or mend the network. If those machines are gone for "
+            "good: manage.py raftctl recover.",
+        )
+    # Such members answer heartbeats, so the leader stays although it can commit nothing.
+    hung = [member["id"] for member in voters if member["reason"].startswith(DISK_HANGS)]
+    if len(voters) - len(lost) - len(hung) < needed:
+        return _problem(
+            None,
+            f"{_listed(hung)} cannot write to disk, and writes need {needed} of the "
+            f"{len(voters)} members with a vote.",
+            "Check the disks.",
+        )
+    leaders = _leaders(members)
+    is_unserved = leaders and not any(member["state"] in SERVING for member in members)
+    has_failed = [member for member in members if member["problems"]]
+    if not (is_unserved and has_failed) and (leaders or not status.get("read_only")):
+        return None
+    if not has_failed:
+        return _problem(None, "No leader has been elected.", "Read the raftnodes' logs.")
+    # What all members report, such as a stuck entry, is more likely the cause than what one does.
+    causes = [(each["id"], problem) for each in has_failed for problem in each["problems"]]
+    shared = [problem for _, problem in causes]
+    name, cause = max(causes, key=lambda pair: shared.count(pair[1]))
+    return _problem(name, **cause)
+
+
+def _problems(members: Sequence[Row], *, can_commit: bool) -> Iterator[Row]:
+    """Yield the problems of all members, the most urgent first."""
+
+    def urgency(member: Row) -> tuple[int, str]:
+        state = member["state"]
+        return URGENCY.index(state) if state in URGENCY else len(URGENCY), member["id"]
+
+    for member in sorted(members, key=urgency):
+        name = member["id"]
+        if member["state"] == MemberState.DOWN:
+            if member.get("wanted") != "leaving":
+                yield _missing(member, can_commit=can_commit)
+        elif member["state"] == MemberState.UNKNOWN and not member.get("is_unreached"):
+            yield _problem(name, f"{name} has not been heard yet.", "Wait a few seconds.")
+        yield from (_problem(name, **problem) for problem in member["problems"])
+        if member["reason"].startswith(NO_LEADER) and _leaders(members):
+            yield _problem(
+                name, f"{name} does not hear the leader.", "If this lasts, check the network."
+            )
+        if member["state"] == MemberState.BEHIND:
+            advice = "If its lag does not fall, check its disk, processor and network."
+            yield _problem(name, f"{name} is behind.", advice)
+        if member.get("wanted") == "leaving":
+            yield _problem(name, f"{name} is being removed.")
+        elif member.get("wanted") == "voter" and not member.get("voter", True):
+            yield _problem(name, f"{name} gets its vote as soon as it has caught up.")
+
+
+def _missing(member: Row, *, can_commit: bool) -> Row:
+    """Return the problem of a member that is down. Changing the members takes a commit."""
+    name, advice = member["id"], "Start its raftnode."
+    if can_commit:
+        verb = "remove" if member.get("wanted") == "observer" else "replace"
+        advice += f" If the machine is gone for good: manage.py raftctl {verb} {name}."
+    return _problem(name, f"{name} is down.", advice)
+
+
+def _awaited(name: str) -> Row:
+    """Return the problem of a machine that may join. A replacement is not over until it has."""
+    advice = f"Start its raftnode. If it is not to come: manage.py raftctl remove {name}."
+    return _problem(None, f"{name} has yet to join.", advice)
+
+
+def _distinct(problems: Iterable[Row]) -> list[Row]:
+    by_text: dict[str, Row] = {}
+    for problem in problems:
+        by_text.setdefault(problem["text"], problem)
+    return list(by_text.values())
+
+
+def _listed(names: Sequence[str]) -> str:
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]

@@ -1,1 +1,0 @@
-"""Compares this node's database with those of the other members."""

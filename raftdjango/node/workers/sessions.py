@@ -1,0 +1,359 @@
+"""Answers the requests that workers send over the worker socket.
+
+A session begins with a hello that names the worker's group, database file and cluster. Without this
+check, a worker with wrong settings would read one database and write to another.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftdjango.entries import VerdictKind, encode_verdict
+from raftdjango.entries.locked_rows import is_write
+from raftdjango.node.limits import WORKER_REQUESTS_MAX
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.wire import worker_pb2
+from raftdjango.wire.old_releases import OLD_WORKER
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftdjango.applier import Applied
+    from raftdjango.applier.conflict_winners import ConflictWinners
+    from raftdjango.node.raft.group_commit import GroupCommit
+    from raftdjango.node.raft.proposals.pending import Proposals
+    from raftdjango.node.raft.reads import IndexReads
+    from raftdjango.node.raft.state import GroupState
+    from raftdjango.node.status.activity.exchange import ActivityExchange
+    from raftdjango.node.workers.frames import ParsedRequest
+    from raftdjango.node.workers.server import Answering
+    from raftdjango.write_lock.node import Locks
+
+logger = logging.getLogger("raftdjango.node")
+
+PROTOCOL_VERSION = 1
+NO_MAJORITY = (
+    "no leader has been known for some time, so most likely no majority of the nodes can be reached"
+)
+WAIT_S_MAX = 3600.0
+"""The longest timeout that a worker can ask for."""
+
+
+class WorkerSession:
+    """Handles the requests of one connection. Used only on the event loop."""
+
+    def __init__(
+        self,
+        connection: Answering,
+        *,
+        state: GroupState,
+        database: Path,
+        command_bytes_max: int,
+        group_commit: GroupCommit,
+        proposals: Proposals,
+        locks: Locks,
+        reads: IndexReads,
+        winners: ConflictWinners,
+        status: Callable[[], dict[str, Any]],
+        activity: ActivityExchange,
+        has_long_entry: Callable[[], bool],
+        is_greeted: bool = False,
+    ) -> None:
+        """With `is_greeted`, the worker is on a replica, which has checked its hello."""
+        self._state = state
+        self._database = database
+        self._command_bytes_max = command_bytes_max
+        self._group_commit = group_commit
+        self._proposals = proposals
+        self._locks = locks
+        self._reads = reads
+        self._winners = winners
+        self._status = status
+        self._activity, self._meter = activity, activity.meter
+        self._has_long_entry = has_long_entry
+        self._connection: Answering | None = connection
+        self._is_greeted = is_greeted
+        self._may_be_old = False
+        self._unanswered = 0
+        self._locking: set[bytes] = set()
+        """The ids of this worker's transactions that hold or wait for locks."""
+
+    def request(self, taken: ParsedRequest) -> None:
+        """Check a request and pass it to its handler, which answers now or later."""
+        connection, request = self._connection, taken.request
+        if connection is None:
+            return
+        body = request.WhichOneof("body")
+        if body == "hello":
+            self._hello(request)
+            return
+        handler = self._HANDLERS.get(body or "")
+        if self._may_be_old and taken.is_of_old_worker():
+            self._refuse_old_worker(connection, request.sequence)
+        elif handler is None or not self._is_greeted:
+            connection.malformed(request.sequence, "expected a hello first, then requests")
+        elif self._unanswered >= WORKER_REQUESTS_MAX:
+            connection.refuse(
+                request.sequence, worker_pb2.Refusal.BUSY, "too many unanswered requests"
+            )
+        else:
+            self._unanswered += 1
+            if request.notes:
+                self._meter.on_notes(request.notes)
+            wait_s = min(request.timeout_ms / 1000, WAIT_S_MAX)
+            handler(self, taken, self._state.now() + wait_s)
+
+    def closed(self) -> None:
+        """Release the worker's locks, because its connection has ended."""
+        self._connection = None
+        for token in self._locking:
+            self._meter.on_end(token)
+            self._locks.end(token)
+        self._locking.clear()
+
+    def _hello(self, request: worker_pb2.Request) -> None:
+        state, connection = self._state, self._connection
+        assert connection is not None
+        if not check_hello(connection, request, state.name, self._database, state.cluster_id):
+            return
+        self._is_greeted, self._may_be_old = True, not request.hello.release
+        answer = self._new_answer(request.sequence)
+        answer.welcome.cluster_id = state.cluster_id
+        answer.welcome.node_id = state.node_id
+        answer.welcome.transaction_bytes_max = self._command_bytes_max
+        connection.answer(answer)
+
+    def _refuse_old_worker(self, connection: Answering, sequence: int) -> None:
+        state = self._state
+        if not state.has_old_worker:
+            logger.error("Group %s: %s.", state.name, OLD_WORKER)
+        state.old_worker_at = state.now()
+        refuse_old_worker(connection, sequence)
+
+    def _propose(self, taken: ParsedRequest, deadline: float) -> None:
+        asked_at = self._state.now()
+        if self._locking:
+            self._meter.on_end(taken.request.propose.proposal_id)
+
+        def submit() -> None:
+            try:
+                self._submit(taken, asked_at, deadline)
+            except Exception:
+                # No answer will come. Closing the connection makes the worker ask again.
+                if self._connection is not None:
+                    self._connection.close()
+                raise
+
+        if self._state.is_read_only and taken.request.propose.proposal_id not in self._proposals:
+            refusal = NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {NO_MAJORITY}.")
+            self._refuse(taken.request.sequence, self._proposals.closed or refusal)
+            return
+        has_write_lock = taken.request.propose.proposal_id == self._locks.keeper.holder
+        self._group_commit.add(submit, len(taken.command), at_once=has_write_lock)
+
+    def _submit(self, taken: ParsedRequest, asked_at: float, deadline: float) -> None:
+        propose = taken.request.propose
+        sequence = taken.request.sequence
+        if fault := taken.fault():
+            if self._connection is not None:
+                self._connection.malformed(sequence, fault)
+            return
+
+        is_blind = propose.may_send_back and propose.proposal_id not in self._locking
+        if is_blind and propose.patient and self._has_long_entry():
+            # In the log it would wait without a limit. In the queue for the lock it can give up.
+            self._refuse(sequence, NodeRefusal(Reason.LOCKED, "a long entry is being applied"))
+            return
+
+        writes = is_write(taken.command)
+
+        def settled(result: Applied | NodeRefusal) -> None:
+            is_sent_back = isinstance(result, NodeRefusal) and result.reason is Reason.LOCKED
+            if propose.proposal_id in self._locking and not is_sent_back:
+                self._locking.discard(propose.proposal_id)
+                self._locks.end(propose.proposal_id)
+            if isinstance(result, NodeRefusal):
+                self._refuse(sequence, result)
+            else:
+                self._send_outcome(sequence, result)
+                if result.verdict and result.verdict.kind is VerdictKind.APPLIED and writes:
+                    self._meter.on_commit(asked_at)
+
+        self._proposals.submit(
+            propose.proposal_id,
+            taken.command,
+            deadline=deadline,
+            settled=settled,
+            may_send_back=propose.may_send_back,
+            on_applying=partial(self._send_applying, sequence) if propose.patient else None,
+        )
+
+    def _send_applying(self, sequence: int) -> None:
+        if self._connection is not None:
+            answer = self._new_answer(sequence)
+            answer.applying.SetInParent()
+            self._connection.answer(answer)
+
+    def _send_outcome(self, sequence: int, applied: Applied) -> None:
+        verdict = applied.verdict
+        assert verdict is not None
+        if self._connection is None:
+            return
+        answer = self._new_answer(sequence)
+        outcome = answer.outcome
+        outcome.verdict = encode_verdict(verdict)
+        outcome.log_index = applied.index
+        if verdict.kind is not VerdictKind.APPLIED:
+            won = self._winners.find(applied.index, verdict)
+            outcome.winner_index = won or self._state.applied_index
+        self._send(answer)
+
+    def _refresh(self, taken: ParsedRequest, deadline: float) -> None:
+        sequence = taken.request.sequence
+
+        def refreshed(result: int | NodeRefusal) -> None:
+            if isinstance(result, NodeRefusal):
+                self._refuse(sequence, result)
+                return
+            answer = self._new_answer(sequence)
+            answer.refreshed.applied_index = result
+            self._send(answer)
+
+        by_entry = taken.request.refresh.by_entry
+        # `CommitUncertain.resolve()` asks by an entry, and means to wait for the end of an outage.
+        if self._state.is_read_only and not by_entry:
+            refusal = NodeRefusal(Reason.UNAVAILABLE, f"No fresh read is possible: {NO_MAJORITY}.")
+            refreshed(self._proposals.closed or refusal)
+            return
+        self._reads.refresh(deadline=deadline, refreshed=refreshed, by_entry=by_entry)
+
+    def _take_lock(self, taken: ParsedRequest, deadline: float) -> None:
+        sequence, take = taken.request.sequence, taken.request.lock
+
+        def answered(lock: worker_pb2.LockState) -> None:
+            if take.proposal_id not in self._locks:
+                self._locking.discard(take.proposal_id)
+            if lock.stopping:
+                self._refuse(sequence, NodeRefusal(Reason.STOPPING, lock.why))
+            else:
+                self._send_lock_state(sequence, lock)
+            self._meter.on_lock_answer(take.proposal_id, lock)
+
+        if self._proposals.closed is not None:
+            self._refuse(sequence, self._proposals.closed)
+            return
+        if self._state.yields or self._state.is_read_only:
+            answered(worker_pb2.LockState(why=self._state.yields or NO_MAJORITY))
+            return
+        self._locking.add(take.proposal_id)
+        self._meter.on_lock_request(take)
+        self._locks.take(take, deadline=deadline, answered=answered)
+
+    def _keep_lock(self, taken: ParsedRequest, deadline: float) -> None:
+        lock = self._locks.keep(taken.request.keep_lock.proposal_id)
+        self._send_lock_state(taken.request.sequence, lock)
+
+    def _end_lock(self, taken: ParsedRequest, deadline: float) -> None:
+        end, locks = taken.request.unlock, self._locks
+        self._meter.on_end(end.proposal_id)
+        if end.keep_rows:
+            locks.unlock(end.proposal_id)
+        else:
+            self._locking.discard(end.proposal_id)
+            locks.end(end.proposal_id)
+        self._send_lock_state(taken.request.sequence, worker_pb2.LockState())
+
+    def _send_lock_state(self, sequence: int, lock: worker_pb2.LockState) -> None:
+        answer = self._new_answer(sequence)
+        answer.lock_state.CopyFrom(lock)
+        self._send(answer)
+
+    def _get_status(self, taken: ParsedRequest, deadline: float) -> None:
+        answer = self._new_answer(taken.request.sequence)
+        facts = self._activity.facts if taken.request.get_status.activity else self._status
+        answer.status.json = json.dumps(facts())
+        self._send(answer)
+
+    def _new_answer(self, sequence: int) -> worker_pb2.Answer:
+        state = self._state
+        return worker_pb2.Answer(
+            sequence=sequence,
+            cluster_time_ms=state.cluster_time_ms(),
+            level=state.level,
+            time_may_lag=not state.has_caught_up,
+        )
+
+    def _send(self, answer: worker_pb2.Answer) -> None:
+        self._unanswered -= 1
+        if self._connection is not None:
+            self._connection.answer(answer)
+
+    def _refuse(self, sequence: int, refusal: NodeRefusal) -> None:
+        answer = self._new_answer(sequence)
+        answer.refusal.reason = refusal.reason.value
+        answer.refusal.message = refusal.message
+        self._send(answer)
+
+    _HANDLERS: dict[str, Callable[[WorkerSession, ParsedRequest, float], None]] = {
+        "propose": _propose,
+        "refresh": _refresh,
+        "get_status": _get_status,
+        "lock": _take_lock,
+        "keep_lock": _keep_lock,
+        "unlock": _end_lock,
+    }
+
+
+def refuse_old_worker(connection: Answering, sequence: int) -> None:
+    """Refuse with a reason for which the worker raises the message, but stays in any doubt."""
+    connection.refuse(sequence, worker_pb2.Refusal.UNAVAILABLE, f"Refused: {OLD_WORKER}.")
+    connection.close()
+
+
+def check_hello(
+    connection: Answering,
+    request: worker_pb2.Request,
+    group: str,
+    database: Path,
+    cluster_id: bytes,
+) -> bool:
+    """Return whether a worker may use this group. If not, refuse it and close its connection."""
+    if request.hello.version != PROTOCOL_VERSION:
+        connection.malformed(
+            request.sequence,
+            f"the worker speaks version {request.hello.version} of the worker protocol, the "
+            f"raftnode {PROTOCOL_VERSION}: restart both on the same release of raftdjango",
+        )
+        return False
+    if wrong := _mismatch(request.hello, group, database, cluster_id):
+        connection.refuse(request.sequence, worker_pb2.Refusal.WRONG_DATABASE, wrong)
+        connection.close()
+    return not wrong
+
+
+def _mismatch(hello: worker_pb2.Hello, group: str, ours: Path, cluster_id: bytes) -> str:
+    """Describe how the worker's database differs from this group's, or return ""."""
+    if hello.group != group:
+        return f"this socket serves group {group!r}, the worker asks for {hello.group!r}"
+    theirs = Path(hello.database)
+    # One file may have two paths, through a symbolic link or a mount.
+    if theirs != ours and not _same_file(theirs, ours):
+        return f"the worker uses database file {theirs}, the raftnode {ours}"
+    if hello.cluster_id and cluster_id and hello.cluster_id != cluster_id:
+        return (
+            f"the worker's database file belongs to cluster {hello.cluster_id.hex()}, the "
+            f"raftnode to {cluster_id.hex()}"
+        )
+    return ""
+
+
+def _same_file(first: Path, second: Path) -> bool:
+    # Only call stat(): opening and closing the file would release SQLite's locks on it.
+    try:
+        return first.samefile(second)
+    except OSError:
+        return False

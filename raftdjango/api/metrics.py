@@ -8,8 +8,7 @@ from __future__ import annotations
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.node.status.condition import MemberState
-from raftdjango.node.status.summary import Health
+from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import group_of
 from raftdjango.management.formatting import UNKNOWN, format_number, format_size, format_table
-from raftdjango.node.status.summary import Health
 from raftdjango.ops.archive_status import describe_archive
 from raftdjango.ops.replicas import describe_place, describe_replicas, replica_problem
 from raftdjango.ops.status import ago, remarks, role_name
+from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -12,7 +12,6 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.entries import MEMBERS_LEVEL, RESTORE_LEVEL
-from raftdjango.node.status.condition import MemberState
 from raftdjango.node.status.summary import SERVING, SILENT
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.members import change_membership, check_majority_remains
@@ -20,6 +19,7 @@ from raftdjango.ops.overview import TIMEOUT_S
 from raftdjango.ops.reject import find_stuck_entry, reject
 from raftdjango.ops.resync import begin_resync
 from raftdjango.ops.verify import begin_verify
+from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -15,12 +15,12 @@ from django.utils.translation import gettext
 from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.entries import MEMBERS_LEVEL, ChangeMember, HandOver, MemberRole, member_id
-from raftdjango.node.status.condition import MemberState
 from raftdjango.node.status.reports import silence_s
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.status import POLL_S, Unreachable, get_status, wait_for_leader
+from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -19,13 +19,13 @@ from raftdjango.entries import member_name
 from raftdjango.models import Member
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.copy_client import CopyClients
-from raftdjango.node.status.condition import MemberState
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import down
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.status import Unreachable, get_status
 from raftdjango.systems import IS_UNIX, may_be_alive
 from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.status import MemberState
 
 TIMEOUT_S = 0.7
 """How long this machine's raftnode may take to answer, and after it the other members."""

@@ -32,7 +32,6 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.status.condition import MemberState
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
 from raftdjango.system_tables.schema import stored_outcome
@@ -40,6 +39,7 @@ from raftdjango.testing import injection
 from raftdjango.testing.applier import verify_digest
 from raftdjango.testing.leader import InProcessLeader
 from raftdjango.testing.testcase import FreshnessUnderTest, TransactionUnderTest, in_test_case
+from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.django_state import DjangoState

@@ -8,10 +8,11 @@ from typing import Any
 from unittest import mock
 
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.status.condition import LAG_ENTRIES_MAX, MemberState, condition_of
+from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops import status as status_module
+from raftdjango.wire.status import MemberState
 
 LEADER_STATUS: dict[str, Any] = {
     "node": "n1",

@@ -29,11 +29,11 @@ from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.status.audit_trail.files import new_event
-from raftdjango.node.status.condition import MemberState
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import Overview
+from raftdjango.wire.status import MemberState
 from tests.operator.fakes import LEADER_STATUS
 from tests.ops.databases import cluster_database, rows
 

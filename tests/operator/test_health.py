@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.node.status.condition import LATE_S, Lateness, MemberState, condition_of
+from raftdjango.node.status.condition import LATE_S, Lateness, condition_of
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.actions import offered
 from raftdjango.ops.overview import Overview
+from raftdjango.wire.status import MemberState
 
 LATE = {"late": True}
 DOWN = {"state": "down"}

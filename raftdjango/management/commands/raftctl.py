@@ -27,7 +27,6 @@ from raftdjango.management.progress import ProgressLine
 from raftdjango.management.reject_text import format_stuck_entry
 from raftdjango.management.status_text import format_databases, format_members, format_status
 from raftdjango.management.systemd_text import format_installation
-from raftdjango.node.status.summary import Health
 from raftdjango.ops.adopt_in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
@@ -48,6 +47,7 @@ from raftdjango.ops.systemd.project import inspect_project
 from raftdjango.ops.vacuum import vacuum
 from raftdjango.ops.verify import compare_members
 from raftdjango.shards.databases import all_shards
+from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, _SubParsersAction

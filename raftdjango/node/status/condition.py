@@ -6,8 +6,9 @@ Each node judges only itself, so all machines show the same about it.
 from __future__ import annotations
 
 from collections import deque
-from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -20,17 +21,6 @@ NO_LEADER = "no leader is known"
 """How the reason begins for which a node without a leader is not ready."""
 DISK_HANGS = "the disk has not answered"
 """How the reason begins for which a node that cannot write its log is not ready."""
-
-
-class MemberState(StrEnum):
-    """The state of one member. The last two are what the others conclude from its silence."""
-
-    UP = "up"
-    BEHIND = "behind"
-    NOT_READY = "not-ready"
-    DIFFERS = "differs"
-    DOWN = "down"
-    UNKNOWN = "unknown"
 
 
 class Problem(NamedTuple):

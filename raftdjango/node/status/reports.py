@@ -13,14 +13,10 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.entries import member_name
 from raftdjango.node.members.versions import corrected, differences
 from raftdjango.node.status.audit_trail.files import storable, wall_time
-from raftdjango.node.status.condition import (
-    LAG_ENTRIES_MAX,
-    Lateness,
-    MemberState,
-    condition_of,
-)
+from raftdjango.node.status.condition import LAG_ENTRIES_MAX, Lateness, condition_of
 from raftdjango.node.status.summary import summarize
 from raftdjango.wire.peer_pb2 import MemberReport
+from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

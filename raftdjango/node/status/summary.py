@@ -6,11 +6,11 @@ them judges by itself.
 
 from __future__ import annotations
 
-from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
 from raftcore.quorum import majority
-from raftdjango.node.status.condition import DISK_HANGS, NO_LEADER, MemberState, sentence
+from raftdjango.node.status.condition import DISK_HANGS, NO_LEADER, sentence
+from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -21,15 +21,6 @@ SILENT = (MemberState.DOWN, MemberState.UNKNOWN)
 SERVING = (MemberState.UP, MemberState.BEHIND)
 URGENCY = (MemberState.DIFFERS, MemberState.DOWN, MemberState.NOT_READY)
 """The problems of members in these states come first, in this order."""
-
-
-class Health(StrEnum):
-    """The state of the cluster, from best to worst."""
-
-    HEALTHY = "healthy"
-    DEGRADED = "degraded"
-    READ_ONLY = "read-only"
-    DOWN = "down"
 
 
 def summarize(status: Mapping[str, Any]) -> dict[str, Any]:

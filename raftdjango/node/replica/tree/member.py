@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.entries import member_name
 from raftdjango.node.replica.tree.branches import add_branches, describe_tree
 from raftdjango.node.replica.tree.places import FORGET_S, PLACES, Places, read_report
-from raftdjango.node.status.condition import MemberState
+from raftdjango.wire.status import MemberState
 from raftdjango.wire.tree_pb2 import Answer, Branch, Report
 
 if TYPE_CHECKING:

@@ -21,8 +21,9 @@ from raftdjango.node.status.audit_trail.files import (
     wall_time,
     write_events,
 )
-from raftdjango.node.status.condition import MemberState, sentence
+from raftdjango.node.status.condition import sentence
 from raftdjango.wire.peer_pb2 import AuditTrail
+from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

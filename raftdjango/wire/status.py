@@ -1,0 +1,168 @@
+"""The keys of a raftnode's status, which `raftctl status --json` prints.
+
+An unknown value is None, never a guess. A replica leaves out what only members know, and so does a
+member whose database is closed.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Any, TypedDict
+
+
+class MemberState(StrEnum):
+    """The state of one member. The last two are what the others conclude from its silence."""
+
+    UP = "up"
+    BEHIND = "behind"
+    NOT_READY = "not-ready"
+    DIFFERS = "differs"
+    DOWN = "down"
+    UNKNOWN = "unknown"
+
+
+class Health(StrEnum):
+    """The state of the cluster, from best to worst."""
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"
+    READ_ONLY = "read-only"
+    DOWN = "down"
+
+
+class MemberProblem(TypedDict):
+    """Something that is wrong, and what the operator should do. Both are whole sentences."""
+
+    text: str
+    next_step: str
+
+
+class ClusterProblem(MemberProblem):
+    member: str | None
+
+
+class HealthStatus(TypedDict):
+    state: str
+    survives: int
+    summary: str
+    problems: list[ClusterProblem]
+
+
+class MemberStatus(TypedDict, total=False):
+    """One row of `members`. `id` is the machine's name, and `member` its id in Raft."""
+
+    id: str
+    member: str
+    address: str
+    role: str | None
+    voter: bool | None
+    wanted: str | None
+    match_index: int | None
+    lag: int | None
+    last_contact_ms: int | None
+    # What the member has reported of itself:
+    state: str
+    reason: str
+    reason_code: str
+    problems: list[MemberProblem]
+    since: int | None
+    uptime_s: int | None
+    versions: dict[str, str]
+    database_bytes: int | None
+    log_bytes: int | None
+    free_bytes: int | None
+    heard_ms: int | None
+    round_trip_ms: float | None
+    is_unreached: bool
+
+
+class LongEntryStatus(TypedDict):
+    index: int
+    seconds: int
+    tables: list[str]
+
+
+class StuckEntryStatus(TypedDict):
+    index: int
+    tables: list[str]
+    error: str | None
+    restarted: list[str]
+    members: dict[str, str]
+
+
+class ArchiveStatus(TypedDict):
+    place: str
+    timeline: str | None
+    index: int | None
+    writer: str | None
+    lag_s: float
+    oldest_time: float | None
+    complete_since: float | None
+    error: str
+    problem: str
+
+
+class EventStatus(TypedDict):
+    time: int
+    node: str
+    text: str
+
+
+class Status(TypedDict, total=False):
+    """The status of one database on one node, or the piece of it that one part knows."""
+
+    node: str
+    group: str
+    cluster_id: str
+    role: str | None
+    term: int | None
+    leader: str | None
+    level: int
+    commit_index: int | None
+    applied_index: int
+    last_index: int | None
+    # Whether the node serves, and its problems:
+    health: HealthStatus
+    ready: bool
+    not_ready_reason: str
+    may_serve_reads: bool
+    being_added: bool
+    read_only: bool
+    disk_low: str
+    damage: str
+    differs: str
+    suspect: bool
+    other_cluster: str
+    old_worker: str
+    certificate_warning: str
+    write_lock_holder: str | None
+    long_entry: LongEntryStatus | None
+    stuck_entry: StuckEntryStatus | None
+    # The other machines:
+    members: list[MemberStatus]
+    members_told_ms: int | None
+    expected: dict[str, str]
+    peer_faults: dict[str, str]
+    unreached: list[str]
+    replicas: dict[str, Any]
+    replica: dict[str, Any]
+    reported_by: str
+    # The log:
+    log_bytes: int
+    log_disk_bytes: int
+    log_first_index: int
+    log_compacted: bool
+    log_held_up_by: list[str]
+    log_syncs: int
+    # What has happened:
+    healed: str
+    from_copy: bool
+    compared_index: int | None
+    rejected_entries: list[int]
+    last_backup: EventStatus | None
+    last_comparison: EventStatus | None
+    archive: ArchiveStatus | None
+    # Figures for the metrics:
+    queues: dict[str, int]
+    turns: dict[str, Any]
+    counts: dict[str, Any]

@@ -35,10 +35,10 @@ class RaftDjangoConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks, and the hooks in Django's requests, commands and cache."""
-        import raftdjango.cache_hooks
-        import raftdjango.caller_hooks
         import raftdjango.checks
-        import raftdjango.request_hooks  # noqa: F401
+        import raftdjango.patches.cache
+        import raftdjango.patches.callers
+        import raftdjango.patches.requests  # noqa: F401
 
 
 def _ignoring_database_errors(name: str, ready: Callable[[], None]) -> Callable[[], None]:

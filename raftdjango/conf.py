@@ -18,7 +18,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.dispatch import receiver
 
-from raftdjango.file_permissions import RUN_AS_ONE, first_inaccessible, why_inaccessible
+from raftdjango.files.permissions import RUN_AS_ONE, first_inaccessible, why_inaccessible
 
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, OperationalError, connections
 
-from raftdjango.row_names import model_label
+from raftdjango.sql.row_names import model_label
 from raftdjango.wire.commit_token import CommitToken
 
 if TYPE_CHECKING:

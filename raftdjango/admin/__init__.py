@@ -4,7 +4,7 @@
   plots and the slow writes.
 * `download.py` makes the backup, and `log.py` writes each action into Django's admin log.
 
-`request_hooks.py` keeps the rest of a request for this page from waiting for the cluster.
+`patches/requests.py` keeps the rest of a request for this page from waiting for the cluster.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from django.core.files.storage import FileSystemStorage, storages
 
 from raftdjango.archive.errors import ArchiveError, PieceMissing
 from raftdjango.archive.pieces import CHUNK_BYTES
-from raftdjango.private_storages import (
+from raftdjango.files.privacy import (
     PRIVATE_MODE,
     PUBLIC_STORAGES,
     file_mode,

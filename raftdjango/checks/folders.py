@@ -16,7 +16,7 @@ from raftdjango.checks.validators import (
     NAME_PATTERN,
     NAME_RULE,
 )
-from raftdjango.systems import IS_UNIX
+from raftdjango.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -1,7 +1,7 @@
 """Names the view, task or command that is running, for the admin's account of slow writes.
 
 A name never has a value in it: a view goes by its route, and a command without its arguments.
-`caller_hooks.py` tells this module what Django runs.
+`patches/callers.py` tells this module what Django runs.
 """
 
 from __future__ import annotations

@@ -16,14 +16,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.client.in_raftnode import waits_for_itself
-from raftdjango.file_permissions import (
+from raftdjango.files.permissions import (
     RUN_AS_ONE,
     first_inaccessible,
     owner_of,
     this_user,
     why_inaccessible,
 )
-from raftdjango.systems import IS_UNIX, NEEDS_UNIX, may_be_alive
+from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX, may_be_alive
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -42,8 +42,8 @@ from raftdjango.conf import (
     replicated_aliases,
 )
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.file_permissions import RUN_AS_ONE, owner_of, this_user
-from raftdjango.systems import IS_UNIX
+from raftdjango.files.permissions import RUN_AS_ONE, owner_of, this_user
+from raftdjango.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings

@@ -12,8 +12,8 @@ import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import not_adopted
-from raftdjango.file_permissions import first_inaccessible, this_user, why_inaccessible
 from raftdjango.files.durable import sync_database, write_atomically
+from raftdjango.files.permissions import first_inaccessible, this_user, why_inaccessible
 from raftdjango.node.data_dir import check_is_no_replica, check_socket_path
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartRefused

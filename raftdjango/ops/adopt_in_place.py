@@ -31,6 +31,7 @@ from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import LEVEL, Command, FormCluster, RaiseLevel, Restore, encode_command
 from raftdjango.files.durable import sync_folder
+from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
@@ -38,7 +39,6 @@ from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.recover import start_new_cluster
-from raftdjango.systems import IS_UNIX, NEEDS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -19,8 +19,8 @@ from django.core.files.storage import FileSystemStorage, InvalidStorageError, st
 from django.utils.translation import gettext
 
 from raftdjango.files.durable import sync_folder
+from raftdjango.files.privacy import PRIVATE_MODE, PUBLIC_STORAGES, read_in_chunks, why_public
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.private_storages import PRIVATE_MODE, PUBLIC_STORAGES, read_in_chunks, why_public
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -16,6 +16,7 @@ from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings, group_of
 from raftdjango.consistency import local
 from raftdjango.entries import member_name
+from raftdjango.files.unix import IS_UNIX, may_be_alive
 from raftdjango.models import Member
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.copy_client import CopyClients
@@ -23,7 +24,6 @@ from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import down
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.status import Unreachable, get_status
-from raftdjango.systems import IS_UNIX, may_be_alive
 from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.status import MemberState
 

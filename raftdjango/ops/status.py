@@ -12,13 +12,13 @@ from raftdjango.client.socket import NotRunning
 from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
-from raftdjango.file_permissions import RUN_AS_ONE
+from raftdjango.files.permissions import RUN_AS_ONE
+from raftdjango.files.unix import NEEDS_UNIX
 from raftdjango.node.data_dir import why_it_ended
 from raftdjango.node.members.versions import mixed_releases
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.replicas import replica_problem, with_cluster
-from raftdjango.systems import NEEDS_UNIX
 from raftdjango.wire.old_releases import UPGRADE
 
 if TYPE_CHECKING:

@@ -20,10 +20,10 @@ from django.db.backends.sqlite3 import creation
 from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
 from raftdjango.backends.sqlite3.capture.project_triggers import read_triggers
 from raftdjango.backends.sqlite3.replication import replication_of, substitutes
+from raftdjango.files.unix import may_be_alive
 from raftdjango.sql.schema import has_table
 from raftdjango.system_tables.events import WATCHERS
 from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION
-from raftdjango.systems import may_be_alive
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -26,7 +26,7 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
-from raftdjango.row_names import model_label, row_name
+from raftdjango.sql.row_names import model_label, row_name
 from tests.backend.block_support import meanwhile, overtaken
 from tests.backend.helpers import applied_index, elsewhere, raw
 from tests.backend.models import Account, Booking, Tag

@@ -16,7 +16,8 @@ from django.db import models
 from django.test import override_settings
 from django.test.utils import isolate_apps
 
-from raftdjango import checks, conf, file_permissions
+from raftdjango import checks, conf
+from raftdjango.files import permissions
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
 from tests.ops.databases import stock_database
@@ -285,7 +286,7 @@ def test_a_database_that_is_closed_to_this_user(
     """The permissions are faked, because tests may run as root, who may use every file."""
     path = tmp_path / "a.sqlite3"
     path.touch()
-    monkeypatch.setattr(file_permissions, "_may", lambda place, needed: place != path)
+    monkeypatch.setattr(permissions, "_may", lambda place, needed: place != path)
     messages = found({}, {"default": replicated(NAME=path)})
     assert list(messages) == ["W022"]
     assert f"{path} is write-protected" in messages["W022"].msg

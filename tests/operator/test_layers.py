@@ -15,13 +15,13 @@ LAYERS = [
     "ops",
     "checks",
     "shards",
-    "cache_hooks caller_hooks events locks middleware request_hooks routers storage testing",
+    "events locks middleware patches routers storage testing",
     "consistency models transaction",
     "backends node",
     "applier archive client write_lock",
     "conf exceptions system_tables",
-    "entries file_permissions files private_storages row_names wire",
-    "sql systems",
+    "entries files wire",
+    "sql",
 ]
 DEPTH = {part: depth for depth, row in enumerate(LAYERS) for part in row.split()}
 CIRCLE_MAX = 3
@@ -65,6 +65,11 @@ def part(module: str) -> str:
 
 def test_every_part_has_a_layer():
     assert {part(name) for name in modules("raftdjango") if "." in name} == DEPTH.keys()
+
+
+def test_the_root_has_only_the_settings_and_what_projects_import():
+    found = {path.stem for path in (ROOT / "raftdjango").glob("*.py")}
+    assert found == {"__init__", "apps", "conf", "exceptions", "locks", "models", "routers"}
 
 
 def test_imports_point_downwards():

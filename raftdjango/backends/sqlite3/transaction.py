@@ -61,9 +61,9 @@ from raftdjango.exceptions import (
     TransactionConflict,
     TransactionTooLarge,
 )
-from raftdjango.row_names import row_name
 from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind, begin_mode, savepoint_name
 from raftdjango.sql.explain import ANY_TABLE
+from raftdjango.sql.row_names import row_name
 from raftdjango.wire.worker_pb2 import Note
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from raftdjango.exceptions import (
     MigrationLockLost,
     TransactionConflict,
 )
-from raftdjango.row_names import row_name
+from raftdjango.sql.row_names import row_name
 
 if TYPE_CHECKING:
     from raftdjango.client import Outcome

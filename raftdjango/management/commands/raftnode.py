@@ -11,8 +11,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX
 from raftdjango.node.errors import StartRefused
-from raftdjango.systems import IS_UNIX, NEEDS_UNIX
 
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 

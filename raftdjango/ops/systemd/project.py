@@ -19,9 +19,9 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from raftdjango.checks.lenient_settings import LenientSettings, database_file
 from raftdjango.checks.validators import NAME_PATTERN
 from raftdjango.conf import NODE_ID_VARIABLE, database_path, replicated_aliases
-from raftdjango.file_permissions import this_user
+from raftdjango.files.permissions import this_user
+from raftdjango.files.unix import IS_UNIX
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.systems import IS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftdjango.systems import IS_UNIX
+from raftdjango.files.unix import IS_UNIX
 
 RUN_AS_ONE = "run both as one user"
 

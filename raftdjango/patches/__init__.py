@@ -1,0 +1,1 @@
+"""What raftdjango changes in Django. Importing a module applies its patches: `apps.py` does."""

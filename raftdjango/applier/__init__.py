@@ -10,7 +10,13 @@ applier knows neither models nor settings. Read from the outside in:
 
 from __future__ import annotations
 
-from raftdjango.applier.database import copy_database, open_database, remove_database
+from raftdjango.applier.database import (
+    copy_database,
+    editing_copy,
+    open_database,
+    open_snapshot,
+    remove_database,
+)
 from raftdjango.applier.engine import Applier
 from raftdjango.applier.errors import Locked, OutOfOrder
 from raftdjango.applier.gate import Gate, Halted
@@ -27,6 +33,8 @@ __all__ = [
     "LogEntry",
     "OutOfOrder",
     "copy_database",
+    "editing_copy",
     "open_database",
+    "open_snapshot",
     "remove_database",
 ]

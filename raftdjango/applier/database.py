@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
-from contextlib import closing
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from django.db.backends.sqlite3._functions import (  # type: ignore[import-untyped]
@@ -15,8 +15,10 @@ from django.db.backends.sqlite3._functions import (  # type: ignore[import-untyp
 from raftdjango.applier.regexp import regexp
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Iterator
     from pathlib import Path
+
+    from raftdjango.files.progress import Progress
 
 STATEMENTS_CACHED = 512
 OPEN_S = 30.0
@@ -71,6 +73,37 @@ def open_database(
     return connection
 
 
+def open_snapshot(path: Path | str) -> sqlite3.Connection:
+    """Return a read-only connection that shows the database as it is now, until it is closed."""
+    connection = open_database(path, for_applier=False)
+    try:
+        _begin_reading(connection)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _begin_reading(connection: sqlite3.Connection) -> None:
+    if not connection.in_transaction:
+        connection.execute("BEGIN")
+    # BEGIN alone holds nothing. The first read decides what the transaction shows.
+    connection.execute("PRAGMA main.schema_version").fetchall()
+
+
+@contextmanager
+def editing_copy(path: Path) -> Iterator[sqlite3.Connection]:
+    """Yield a connection that may change a copy, and does not enforce its foreign keys.
+
+    WAL mode is switched off, so that the copy is one file without a `-wal` beside it.
+    """
+    with closing(open_database(path, for_applier=False)) as copy:
+        copy.execute("PRAGMA query_only = OFF")
+        copy.execute("PRAGMA journal_mode = DELETE")
+        copy.execute("PRAGMA foreign_keys = OFF")
+        yield copy
+
+
 def remove_database(path: Path) -> None:
     """Delete a database file that no process has open, with SQLite's files beside it."""
     for end in ("", "-journal", "-wal", "-shm"):
@@ -78,16 +111,12 @@ def remove_database(path: Path) -> None:
 
 
 def copy_database(
-    source: sqlite3.Connection,
-    path: Path,
-    *,
-    progress: Callable[[int, int], None],
-    pause_s: float = COPY_PAUSE_S,
+    source: sqlite3.Connection, path: Path, *, progress: Progress, pause_s: float = COPY_PAUSE_S
 ) -> None:
     """Copy the database of `source` to a new file, in steps, so that writers can go on.
 
-    Call this inside a transaction of `source`, or else every write of another connection restarts
-    the copy. `progress` gets the copied and the total number of pages, and may raise to cancel.
+    The copy shows what the transaction of `source` shows. If there is none, one is begun and left
+    open, since every write of another connection would restart the copy. `progress` counts pages.
     """
 
     def step(status: int, remaining: int, total: int) -> None:
@@ -97,6 +126,7 @@ def copy_database(
             os.fsync(file.fileno())
             time.sleep(pause_s)
 
+    _begin_reading(source)
     with closing(sqlite3.connect(path, isolation_level=None)) as target, path.open("rb") as file:
         # An unfinished copy is worthless, so it needs no journal.
         target.execute("PRAGMA journal_mode = OFF")

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import open_database
+from raftdjango.applier.database import editing_copy
 from raftdjango.applier.digests import user_tables
 from raftdjango.applier.errors import Locked
 from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
@@ -54,12 +54,9 @@ def with_system_tables(
     `schema` belongs to `live`, whose used keys stay taken after the restore. Repeating this step
     after a crash gives the same result.
     """
-    with closing(open_database(path, for_applier=False)) as new:
-        new.execute("PRAGMA query_only = OFF")
+    with editing_copy(path) as new:
         # This may be the only copy of the file by now, so a power cut must not damage it.
-        new.execute("PRAGMA journal_mode = DELETE")
         new.execute("PRAGMA synchronous = FULL")
-        new.execute("PRAGMA foreign_keys = OFF")
         match_pages(live, new)
         new.execute("BEGIN IMMEDIATE")
         _copy_own_tables(live, new)

@@ -3,30 +3,42 @@
 from __future__ import annotations
 
 import os
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
 
-def write_atomically(path: Path, content: str | bytes, *, sync: bool = True) -> None:
-    """Replace a small file, so that a reader finds all of the old content or all of the new.
+@contextmanager
+def replacing(path: Path, part: Path, *, sync: bool = True) -> Iterator[Path]:
+    """Yield `part` for the block to write, and then rename it to `path`. If that fails, delete it.
 
+    So a reader finds all of the old content or all of the new, even if this process is killed.
     Without `sync`, a power cut may leave neither.
     """
-    temporary = path.with_suffix(".new")
     try:
-        with temporary.open("wb") as file:
-            file.write(content.encode() if isinstance(content, str) else content)
-            file.flush()
-            if sync:
-                os.fsync(file.fileno())
-        temporary.replace(path)
-    except OSError:
-        temporary.unlink(missing_ok=True)
+        yield part
+        if sync:
+            sync_file(part)
+        part.replace(path)
+    except BaseException:
+        part.unlink(missing_ok=True)
         raise
     if sync:
         sync_folder(path.parent)
+
+
+def write_atomically(path: Path, content: str | bytes, *, sync: bool = True) -> None:
+    """Replace a small file, as `replacing()` does."""
+    with replacing(path, path.with_suffix(".new"), sync=sync) as part:
+        part.write_bytes(content.encode() if isinstance(content, str) else content)
+
+
+def sync_file(path: Path) -> None:
+    """Make the content of a file durable. No connection of this process may have it open."""
+    _sync(path, os.O_RDONLY)
 
 
 def sync_folder(folder: Path) -> None:

@@ -14,17 +14,19 @@ from typing import TYPE_CHECKING
 from django.db import connections
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, open_database, remove_database
+from raftdjango.applier import copy_database, editing_copy, remove_database
 from raftdjango.applier.restoring import match_pages
 from raftdjango.backends.sqlite3.capture.project_triggers import replicable
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
+from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
 from raftdjango.files.space import shortage
 from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.file_kinds import check_kind, unpack
-from raftdjango.ops.plain_sqlite import find_damage, make_ordinary, rewrite_triggers
+from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary, rewrite_triggers
+from raftdjango.sql.integrity import describe, may_be_damage
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
+    from raftdjango.files.progress import Progress
 
     Lacking = Callable[[int], str]
     """Says why there is no space for a file of this size, or returns an empty string."""
@@ -46,12 +49,7 @@ REASONS_SHOWN_MAX = 50
 
 
 def prepare_file(
-    source: Path,
-    path: Path,
-    alias: str,
-    progress: Callable[[int, int], None],
-    *,
-    is_open: bool = False,
+    source: Path, path: Path, alias: str, progress: Progress, *, is_open: bool = False
 ) -> None:
     """Copy the database `source` to `path`, and make the copy replicable. `source` is only read.
 
@@ -59,86 +57,66 @@ def prepare_file(
     `is_open` says that this process has a connection to `source`.
     """
     lacking = partial(space_problem, path.parent, database_path(alias))
-    with _checked_copy(source, path, lacking, progress, is_open=is_open) as copy:
-        _make_replicable(source, copy, alias)
+    with _refusing(source):
+        _copy(source, path, lacking, progress, is_open=is_open)
+        with editing_copy(path) as copy:
+            _make_replicable(source, copy, alias)
 
 
-def copy_file(source: Path, path: Path, progress: Callable[[int, int], None]) -> None:
+def copy_file(source: Path, path: Path, progress: Progress) -> None:
     """Copy the database `source` to `path` as an ordinary file, and refuse a damaged one."""
-
-    def lacking(size: int) -> str:  # The copy does not go to the node's disk.
-        return shortage([path.parent], size, 1)
-
-    with _checked_copy(source, path, lacking, progress, is_open=False):
-        pass
+    with _refusing(source):
+        # The copy does not go to the node's disk.
+        _copy(source, path, lambda size: shortage([path.parent], size, 1), progress)
 
 
-@contextmanager
-def _checked_copy(
-    source: Path,
-    path: Path,
-    lacking: Lacking,
-    progress: Callable[[int, int], None],
-    *,
-    is_open: bool,
-) -> Iterator[sqlite3.Connection]:
+def _copy(
+    source: Path, path: Path, lacking: Lacking, progress: Progress, *, is_open: bool = False
+) -> None:
+    def check_space(size: int) -> None:
+        if why := lacking(size):
+            raise CommandRefused(
+                gettext("There is not enough free space to prepare the file: %(why)s.")
+                % {"why": why}
+            )
+
     # Closing any descriptor of a file releases SQLite's locks on it.
     is_compressed = not is_open and check_kind(source)
     remove_database(path)
+    if is_compressed:
+        with path.open("wb") as file:
+            for data in unpack(source, progress):
+                # The size is known only at the end, and the node's disk must not fill up before. Of
+                # the space that the file needs, it has taken a third by now.
+                check_space(file.tell() * 2 // 3 + len(data))
+                file.write(data)
+    else:
+        check_space(source.stat().st_size)
+        with closing(connect_read_only(source)) as original:
+            copy_database(original, path, progress=progress, pause_s=0)
+    check_and_make_ordinary(path, from_outside=True)
+
+
+@contextmanager
+def _refusing(source: Path) -> Iterator[None]:
     try:
-        (_unpack if is_compressed else _copy)(source, path, lacking, progress)
-        with closing(open_database(path, for_applier=False)) as copy:
-            copy.execute("PRAGMA query_only = OFF")
-            copy.execute("PRAGMA journal_mode = DELETE")
-            copy.execute("PRAGMA foreign_keys = OFF")
-            _check_and_make_ordinary(source, copy)
-            yield copy
-    except (sqlite3.Error, OSError) as error:
-        raise CommandRefused(
-            gettext(
-                "%(path)s cannot be read: %(error)s. If a program is writing to it, stop that "
-                "first. If the file is damaged, name another backup."
-            )
-            % {"path": source, "error": error}
-        ) from error
-
-
-def _copy(source: Path, path: Path, lacking: Lacking, progress: Callable[[int, int], None]) -> None:
-    _refuse_shortage(lacking(source.stat().st_size))
-    uri = f"{source.absolute().as_uri()}?mode=ro"
-    with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as original:
-        original.execute("BEGIN")
-        copy_database(original, path, progress=progress, pause_s=0)
-
-
-def _unpack(
-    source: Path, path: Path, lacking: Lacking, progress: Callable[[int, int], None]
-) -> None:
-    with path.open("wb") as file:
-        for data in unpack(source, progress):
-            # The size is known only at the end, and the node's disk must not fill up before. Of the
-            # space that the file needs, it has taken a third by now.
-            _refuse_shortage(lacking(file.tell() * 2 // 3 + len(data)))
-            file.write(data)
-
-
-def _refuse_shortage(why: str) -> None:
-    if why:
-        raise CommandRefused(
-            gettext("There is not enough free space to prepare the file: %(why)s.") % {"why": why}
-        )
-
-
-def _check_and_make_ordinary(source: Path, copy: sqlite3.Connection) -> None:
-    if damage := find_damage(copy):
+        yield
+    except DamagedCopy as damage:
         raise CommandRefused(
             gettext(
                 "%(path)s is damaged: %(wrong)s. Name another backup, or take a new one on a "
                 "machine whose database is intact: manage.py raftctl backup FILE."
             )
             % {"path": source, "wrong": damage}
-        )
-    make_ordinary(copy)
+        ) from damage
+    except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
+        raise CommandRefused(
+            gettext(
+                "%(path)s cannot be read: %(error)s. If a program is writing to it, stop that "
+                "first. If the file is damaged, name another backup."
+            )
+            % {"path": source, "error": describe(error) if may_be_damage(error) else error}
+        ) from error
 
 
 def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None:

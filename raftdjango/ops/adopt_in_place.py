@@ -30,7 +30,7 @@ from raftdjango.client import proposal_ids
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import LEVEL, Command, FormCluster, RaiseLevel, Restore, encode_command
-from raftdjango.files.durable import sync_folder
+from raftdjango.files.durable import replacing
 from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.database.aside import is_lost
@@ -41,11 +41,12 @@ from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.recover import start_new_cluster
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
     from io import BufferedReader
     from pathlib import Path
 
     from raftdjango.entries import Body
+    from raftdjango.files.progress import Progress
 
 BUSY_TIMEOUT_S = 2.0
 
@@ -74,7 +75,7 @@ def is_unadopted_own_file(alias: str, path: Path) -> bool:
     return path.resolve() == database_path(alias).resolve() and needs_adopting(alias)
 
 
-def adopt_in_place(alias: str, progress: Callable[[int, int], None]) -> Adopted:
+def adopt_in_place(alias: str, progress: Progress) -> Adopted:
     """Adopt the alias' own file, or raise `CommandRefused` and leave its content as it is."""
     settings, group, database = get_settings(), group_of(alias), database_path(alias)
     if not IS_UNIX:
@@ -186,17 +187,10 @@ def _keep_original(file: BufferedReader, database: Path) -> Path:
                 if _digest(earlier) == _digest(file):
                     return kept
     part = database.with_name(f"{database.name}.before.part")
-    try:
-        with part.open("wb") as copy:
-            shutil.copymode(database, part)
-            file.seek(0)
-            shutil.copyfileobj(file, copy)
-            copy.flush()
-            os.fsync(copy.fileno())
-        part.rename(kept)
-    finally:
-        part.unlink(missing_ok=True)
-    sync_folder(database.parent)
+    with replacing(kept, part), part.open("wb") as copy:
+        shutil.copymode(database, part)
+        file.seek(0)
+        shutil.copyfileobj(file, copy)
     return kept
 
 

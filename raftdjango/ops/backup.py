@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import sqlite3
 from contextlib import closing, contextmanager, suppress
@@ -12,32 +11,30 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, open_database, remove_database
+from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
-from raftdjango.files.durable import sync_folder
+from raftdjango.files.durable import replacing
 from raftdjango.files.space import shortage
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.plain_sqlite import make_ordinary
+from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary
 from raftdjango.ops.status import Unreachable, get_status
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE
-from raftdjango.sql.integrity import describe, find_damage, may_be_damage
+from raftdjango.sql.integrity import describe, may_be_damage
 from raftdjango.system_tables.schema import read_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
+
+    from raftdjango.files.progress import Progress
 
 SPARE_BYTES = 16 * 1024 * 1024
 """The free space that a backup needs in addition to the size of the database."""
 
 
-class DamagedCopy(Exception):
-    """The database that was to become a backup is damaged. The message is SQLite's finding."""
-
-
-def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) -> int:
+def back_up(database: Path, target: Path, progress: Progress) -> int:
     """Do what `write_backup()` does, and have the raftnode heal a database that is damaged."""
     try:
         return write_backup(database, target, progress)
@@ -45,7 +42,7 @@ def back_up(database: Path, target: Path, progress: Callable[[int, int], None]) 
         raise _refuse_damaged(database, str(damage)) from damage
 
 
-def write_backup(database: Path, target: Path, progress: Callable[[int, int], None]) -> int:
+def write_backup(database: Path, target: Path, progress: Progress) -> int:
     """Copy this machine's database to `target`, and return the log index that the copy shows.
 
     The copy is checked and synced to disk before it replaces an earlier file at `target`.
@@ -60,10 +57,8 @@ def write_backup(database: Path, target: Path, progress: Callable[[int, int], No
         )
     with (
         writing_backup(target, database.stat().st_size) as part,
-        closing(open_database(database, for_applier=False)) as source,
+        closing(open_snapshot(database)) as source,
     ):
-        # The transaction keeps writes that commit during the copy out of it.
-        source.execute("BEGIN")
         state = read_state(source)
         if state is None or not state.applied_index:
             raise CommandRefused(
@@ -92,14 +87,13 @@ def writing_backup(target: Path, size: int) -> Iterator[Path]:
     part = target.with_name(f"{target.name}.part")
     remove_database(part)
     try:
-        if target.exists():  # The backup is as private as the file that it replaces.
-            part.touch(0o600)
-        yield part
-        _finish_copy(part)
-        with suppress(FileNotFoundError):
-            shutil.copymode(target, part)
-        part.replace(target)
-        sync_folder(target.parent)
+        with replacing(target, part):
+            if target.exists():  # The backup is as private as the file that it replaces.
+                part.touch(0o600)
+            yield part
+            check_and_make_ordinary(part)
+            with suppress(FileNotFoundError):
+                shutil.copymode(target, part)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         if may_be_damage(error):
             raise DamagedCopy(describe(error)) from error
@@ -167,24 +161,6 @@ def backup_order() -> Iterator[str]:
         with suppress(Error), linearizable(KEYS_ALIAS), connections[KEYS_ALIAS].cursor() as cursor:
             cursor.execute(f"SELECT 1 FROM {KEYS_TABLE} LIMIT 1")
         yield KEYS_ALIAS
-
-
-def _finish_copy(path: Path) -> None:
-    """Turn the copy into an ordinary database, check it for damage, and sync it to disk."""
-    # The applier's WAL mode is switched off, so that the backup is one file without a `-wal` beside
-    # it.
-    with closing(open_database(path, for_applier=False)) as copy:
-        copy.execute("PRAGMA query_only = OFF")
-        copy.execute("PRAGMA journal_mode = DELETE")
-        copy.execute("PRAGMA foreign_keys = OFF")
-        if damage := find_damage(copy):
-            raise DamagedCopy(damage)
-        make_ordinary(copy)
-    descriptor = os.open(path, os.O_RDWR)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _refuse_damaged(database: Path, damage: str) -> CommandRefused:

@@ -13,7 +13,6 @@ import os
 import secrets
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
 
 from cryptography import x509
@@ -22,6 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from raftdjango.files.durable import write_atomically
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:
@@ -200,8 +200,5 @@ def _write_new_key(path: Path) -> None:
 
 def _write_certificate(path: Path, certificate: x509.Certificate, what: str) -> Written:
     """Replace the file in one step, because a running node may read it at any moment."""
-    with TemporaryDirectory(dir=path.parent) as temporary:
-        draft = Path(temporary) / path.name
-        draft.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
-        draft.replace(path)
+    write_atomically(path, certificate.public_bytes(serialization.Encoding.PEM), sync=False)
     return Written(path, f"{what}, valid until {certificate.not_valid_after_utc:%Y-%m-%d}")

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
+    from raftdjango.files.progress import Progress
+
 HEADER = b"SQLite format 3\0"
 SAMPLE_BYTES = 4096
 CHUNK_BYTES = 1024 * 1024
@@ -72,7 +74,7 @@ def check_kind(source: Path) -> bool:
     )
 
 
-def unpack(source: Path, progress: Callable[[int, int], None]) -> Iterator[bytes]:
+def unpack(source: Path, progress: Progress) -> Iterator[bytes]:
     """Yield the content of a compressed file in chunks."""
     with _content(source) as (content, file):
         size = source.stat().st_size

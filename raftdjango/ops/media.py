@@ -13,6 +13,7 @@ from django.core.exceptions import SuspiciousFileOperation
 from django.core.files import File
 
 from raftdjango.consistency import linearizable
+from raftdjango.files.durable import replacing
 from raftdjango.storage.bucket import normalized
 
 if TYPE_CHECKING:
@@ -81,14 +82,10 @@ def _export_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> O
         if not overwrite:
             raise LeftOut("the folder has another file of this name; --overwrite replaces it")
     path.parent.mkdir(parents=True, exist_ok=True)
-    part = path.with_name(f".{file.content}.part")
-    try:
+    with replacing(path, path.with_name(f".{file.content}.part"), sync=False) as part:
         with part.open("wb") as target:
             shutil.copyfileobj(bucket.read(file), target)
         os.utime(part, (file.modified, file.modified))
-        part.replace(path)
-    finally:
-        part.unlink(missing_ok=True)
     return Outcome.COPIED
 
 

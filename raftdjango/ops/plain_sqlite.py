@@ -7,16 +7,31 @@ needs one fact of the system tables, namely which automatic keys are used up, so
 
 from __future__ import annotations
 
-import sqlite3
 from typing import TYPE_CHECKING
 
+from raftdjango.applier import editing_copy
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
+from raftdjango.sql.integrity import find_damage
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import has_table, objects
 from raftdjango.system_tables.schema import KEY, TABLES, has_system_tables
 
 if TYPE_CHECKING:
+    import sqlite3
     from collections.abc import Callable
+    from pathlib import Path
+
+
+class DamagedCopy(Exception):
+    """A copy of a database is damaged. The message is SQLite's finding."""
+
+
+def check_and_make_ordinary(path: Path, *, from_outside: bool = False) -> None:
+    """Make a copy ordinary, or raise `DamagedCopy`. `from_outside` is as for `find_damage()`."""
+    with editing_copy(path) as copy:
+        if damage := find_damage(copy, from_outside=from_outside):
+            raise DamagedCopy(damage)
+        make_ordinary(copy)
 
 
 def make_ordinary(connection: sqlite3.Connection) -> None:
@@ -63,18 +78,3 @@ def _raise_sequences(connection: sqlite3.Connection) -> None:
             connection.execute(
                 "INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, next_key - 1)
             )
-
-
-def find_damage(connection: sqlite3.Connection) -> str:
-    """Return the first damage that SQLite's `quick_check` finds, or an empty string.
-
-    Rows that violate a CHECK or NOT NULL constraint do not count as damage.
-    """
-    connection.execute("PRAGMA ignore_check_constraints = ON")
-    try:
-        found = [str(text) for (text,) in connection.execute("PRAGMA main.quick_check")]
-    except sqlite3.DatabaseError as error:
-        return str(error)
-    finally:
-        connection.execute("PRAGMA ignore_check_constraints = OFF")
-    return next((text for text in found if text != "ok" and "NULL value in" not in text), "")

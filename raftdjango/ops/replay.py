@@ -13,8 +13,9 @@ from django.utils.translation import gettext
 from raftdjango.applier import Applier, EnvironmentFault, Gate, LogEntry, open_database
 from raftdjango.archive import ArchiveError
 from raftdjango.entries import decode_verdict
-from raftdjango.ops.backup import DamagedCopy, writing_backup
+from raftdjango.ops.backup import writing_backup
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.plain_sqlite import DamagedCopy
 from raftdjango.ops.times import format_time
 
 if TYPE_CHECKING:

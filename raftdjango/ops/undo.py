@@ -13,8 +13,9 @@ from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.as_of import own_timeline, wait_for_archive
-from raftdjango.ops.backup import DamagedCopy, write_backup
+from raftdjango.ops.backup import write_backup
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.plain_sqlite import DamagedCopy
 from raftdjango.system_tables.schema import project_tables_and_views
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """Asks SQLite whether a database file is damaged.
 
-Only what the disk can have caused counts. A finding that equal databases have alike, such as a row
-that violates a constraint, would take all nodes out of service at once.
+In a node's database, only what the disk can have caused counts. A finding that equal databases have
+alike, such as a row that violates a constraint, would take all nodes out of service at once.
 """
 
 from __future__ import annotations
@@ -36,18 +36,26 @@ def may_be_damage(error: BaseException | None) -> bool:
     return False
 
 
-def find_damage(connection: sqlite3.Connection) -> str:
-    """Read every page, compare each index with its table, and return the first damage or ""."""
+def find_damage(connection: sqlite3.Connection, *, from_outside: bool = False) -> str:
+    """Read every page, compare each index with its table, and return the first damage or "".
+
+    In a file `from_outside` the cluster, every finding and every error counts, except a violated
+    CHECK or NOT NULL constraint, but indexes are not compared. Afterwards the connection ignores
+    CHECK constraints.
+    """
+    check = "quick_check" if from_outside else "integrity_check"
     try:
         connection.execute("PRAGMA ignore_check_constraints = ON")
-        findings = connection.execute("PRAGMA main.integrity_check").fetchall()
+        findings = connection.execute(f"PRAGMA main.{check}").fetchall()
         for (finding,) in findings:
+            if from_outside and finding != "ok" and "NULL value in" not in finding:
+                return str(finding)
             if finding.startswith(_OF_PAGES):
                 return str(finding.splitlines()[1])
             if (index := _OF_AN_INDEX.search(finding)) and _is_stable(connection, index[1]):
                 return str(finding)
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        if may_be_damage(error):
+        if from_outside or may_be_damage(error):
             return describe(error)
         if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_ERROR:
             raise

@@ -30,8 +30,8 @@ from django.core.management import call_command, execute_from_command_line
 from django.db import Error, connection, connections, transaction
 
 FOLDER = Path(sys.argv.pop(1))
-STEPS = {"_keep_original", "start_new_cluster", "_replace_content"}
-TURNING_POINT = re.compile(r"copyfileobj|rename\(|sync_folder|backup\(|= WAL")
+STEPS = {"_keep_original", "replacing", "start_new_cluster", "_replace_content"}
+TURNING_POINT = re.compile(r"copyfileobj|rename\(|part\.replace|sync_folder|backup\(|= WAL")
 """The lines of those functions before and after which other files are on the disk."""
 
 

@@ -177,6 +177,28 @@ def test_a_damaged_file(tmp_path: Path) -> None:
     assert "is damaged" in refusal(source)
 
 
+def test_a_schema_that_is_damaged_beyond_utf8_is_refused_in_words(tmp_path: Path) -> None:
+    source = stock_database(tmp_path / "db")
+    source.write_bytes(source.read_bytes().replace(b"CREATE TABLE", b"CREATE \xff\xfeBLE"))
+    assert "malformed database schema. " in refusal(source)
+
+
+def test_writes_to_the_file_do_not_restart_its_copy(tmp_path: Path) -> None:
+    source, steps = stock_database(tmp_path / "db", "PRAGMA journal_mode = WAL;"), []
+    with closing(sqlite3.connect(source, isolation_level=None)) as writer:
+        # More than is copied in one step.
+        writer.execute("INSERT INTO shop_code VALUES (zeroblob(3000000), 1)")
+
+        def write(done: int, total: int) -> None:
+            assert done not in steps, "the copy has begun again"
+            steps.append(done)
+            writer.execute("INSERT INTO shop_item (name) VALUES ('late')")
+
+        prepare_file(source, tmp_path / "new", "default", write)
+    assert len(steps) > 2
+    assert not rows(tmp_path / "new", "SELECT id FROM shop_item WHERE name = 'late'")
+
+
 def test_what_is_in_a_log_beside_it_comes_too(tmp_path: Path) -> None:
     source = stock_database(tmp_path / "db")
     with closing(sqlite3.connect(source)) as writer:

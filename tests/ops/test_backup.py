@@ -10,7 +10,7 @@ import pytest
 
 from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, as_declared
-from raftdjango.ops import backup
+from raftdjango.ops import backup, plain_sqlite
 from raftdjango.ops.backup import back_up
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.sql.create_trigger import CreateTrigger
@@ -99,7 +99,7 @@ def test_an_earlier_backup_stays_until_the_new_one_is_whole(
 ) -> None:
     copy = stock_database(tmp_path / "copy.sqlite3")
     before = copy.read_bytes()
-    monkeypatch.setattr(backup, "find_damage", lambda connection: "page 3 is never used")
+    monkeypatch.setattr(plain_sqlite, "find_damage", lambda copy, **_: "page 3 is never used")
     with pytest.raises(CommandRefused, match=r"damaged: page 3.*raftnode has been told"):
         back_up(database, copy, quiet)
     assert copy.read_bytes() == before
@@ -128,7 +128,7 @@ def test_an_earlier_file_stays_until_the_new_one_is_checked(database: Path, tmp_
     target.chmod(0o640)
     before = target.read_bytes()
     with pytest.MonkeyPatch.context() as patch, pytest.raises(CommandRefused, match="damaged"):
-        patch.setattr(backup, "find_damage", lambda copy: "page 3")
+        patch.setattr(plain_sqlite, "find_damage", lambda copy, **_: "page 3")
         back_up(database, target, quiet)
     assert target.read_bytes() == before
     back_up(database, target, quiet)

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import copy_database, open_database, remove_database
+from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import local_state
 from raftdjango.files.durable import sync_folder
@@ -55,10 +55,7 @@ class BaseFiles:
             if self._is_wanted:
                 self._is_wanted = False
                 with suppress(Exception):  # The archive must not stop the applier.
-                    connection = open_database(self._database, for_applier=False)
-                    connection.execute("BEGIN")
-                    connection.execute("SELECT 1 FROM main.sqlite_master LIMIT 1").fetchall()
-                    self._snapshots.put((index, connection, is_equal))
+                    self._snapshots.put((index, open_snapshot(self._database), is_equal))
 
     def on_restore(self, index: int, path: Path) -> None:
         """Keep a file that is the database as of a `Restore` entry, and is about to be deleted."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, open_database
+from raftdjango.applier import copy_database, editing_copy, open_snapshot
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.ops.adopt import copy_file
 from raftdjango.ops.errors import CommandRefused
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-    from raftdjango.ops.replay import Progress
+    from raftdjango.files.progress import Progress
 
 
 @contextmanager
@@ -45,13 +45,10 @@ def planned(
     replication_of(live).refresh()  # A row that another machine has just deleted is gone too.
     try:
         effects = migrate_file(live.alias, old, confirm_migrations)
-        with closing(open_database(database_path(live.connection), for_applier=False)) as cluster:
-            cluster.execute("BEGIN")
+        with closing(open_snapshot(database_path(live.connection))) as cluster:
             copy_database(cluster, now, progress=progress)
-        with closing(open_database(now, for_applier=False)) as scratch:
-            for pragma in ("query_only", "foreign_keys", "synchronous"):
-                scratch.execute(f"PRAGMA {pragma} = OFF")
-            scratch.execute("PRAGMA journal_mode = DELETE")
+        with editing_copy(now) as scratch:
+            scratch.execute("PRAGMA synchronous = OFF")
             scratch.execute("ATTACH ? AS old", (str(old),))
             plan = Plan(scratch, tables)
             check_effects(effects, plan, is_trusted=trust_migrations)

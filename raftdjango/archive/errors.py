@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
+from raftdjango.files.places import FileMissing, PlaceError
 
-class ArchiveError(Exception):
-    """The archive cannot do what was asked. The message says why, in whole sentences."""
-
-
-class PieceMissing(ArchiveError):
-    """A file that was listed is no longer there."""
+ArchiveError = PlaceError
+"""The archive cannot do what was asked. No caller cares whether it or its place has failed."""
+PieceMissing = FileMissing
+"""A file that was listed is no longer there."""
 
 
 class PieceDamaged(ArchiveError):

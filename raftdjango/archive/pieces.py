@@ -10,7 +10,7 @@ import gzip
 import hashlib
 import re
 import zlib
-from typing import IO, TYPE_CHECKING, NamedTuple
+from typing import IO, TYPE_CHECKING, NamedTuple, cast
 
 import msgpack  # type: ignore[import-untyped]
 
@@ -19,6 +19,7 @@ from raftdjango.entries.feed import FeedEntry
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from io import BufferedReader
 
 FORMAT = 1
 BASES, MERGED, RECENT = "bases", "entries", "recent"
@@ -27,7 +28,6 @@ BASE, ENTRIES, RESTORE = "base", "entries", "restore"
 """The endings of names. With ".gz", some storages would unpack a file on its way."""
 SEGMENT_BYTES = 8 * 1024 * 1024
 """A segment ends after the entry with which its commands reach this size."""
-CHUNK_BYTES = 1024 * 1024
 GZIP_LEVEL = 1
 """Higher levels save about a tenth, for three times the processor time."""
 
@@ -86,9 +86,7 @@ def in_names(machine: str) -> str:
 def checksum(file: IO[bytes]) -> str:
     """Return the checksum of a whole file, and rewind it."""
     file.seek(0)
-    digest = hashlib.sha256()
-    while data := file.read(CHUNK_BYTES):
-        digest.update(data)
+    digest = hashlib.file_digest(cast("BufferedReader", file), "sha256")
     file.seek(0)
     return digest.hexdigest()[:16]
 

@@ -6,15 +6,15 @@ import re
 from typing import TYPE_CHECKING
 
 from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.places import open_place
 from raftdjango.archive.timeline import CLOCK_SKEW_MS, Timeline, local_time
 from raftdjango.conf import get_settings
+from raftdjango.files.places import open_place
 
 if TYPE_CHECKING:
     import os
 
-    from raftdjango.archive.places import Place
     from raftdjango.archive.timeline import Moment
+    from raftdjango.files.places import Place
 
 _TIMELINE = re.compile(r"(?:[0-9a-f]{2})+-[1-9][0-9]*")
 

@@ -78,7 +78,7 @@ def delete_merged(timeline: Timeline, pause: Callable[[], object]) -> None:
     for piece in recent[:-1]:  # The last one shows writers where the timeline ends.
         pause()
         if (covering := _covering(piece, merged)) is not None:
-            sound |= {each: _is_sound(timeline, each) for each in covering if each not in sound}
+            sound |= {each: timeline.is_sound(each) for each in covering if each not in sound}
             if all(sound[each] for each in covering):
                 timeline.place.delete(piece.name)
 
@@ -101,7 +101,7 @@ def prune(
     everything = [*timeline.bases, *timeline.segments, *timeline.unusable]
     for base in [each for each in reversed(timeline.bases) if is_old(each)]:
         before = [each for each in everything if each.last < base.last]
-        if before and not _is_sound(timeline, base):
+        if before and not timeline.is_sound(base):
             continue
         for piece in before:  # The bases go first: each needs the entries after it.
             pause()
@@ -111,11 +111,3 @@ def prune(
         timeline.segments = [each for each in timeline.segments if each.last >= base.last]
         return base
     return None
-
-
-def _is_sound(timeline: Timeline, piece: Piece) -> bool:
-    try:
-        timeline.check(piece)
-    except (PieceDamaged, PieceMissing):
-        return False
-    return True

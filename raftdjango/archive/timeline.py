@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import gzip
-import hashlib
 import io
 import zlib
 from bisect import bisect_right
+from copy import copy
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import pairwise
 from tempfile import TemporaryFile
-from typing import IO, TYPE_CHECKING, NamedTuple, cast
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import pieces
 from raftdjango.archive.errors import ArchiveError, PieceDamaged, PieceMissing
+from raftdjango.files.places import CHUNK_BYTES, PRIVATE_MODE
+from raftdjango.files.progress import no_progress
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
     from pathlib import Path
 
     from raftdjango.archive.pieces import Piece
-    from raftdjango.archive.places import Place
     from raftdjango.entries.feed import FeedEntry
+    from raftdjango.files.places import Place
+    from raftdjango.files.progress import Progress
 
 CLOCK_SKEW_MS = 2000
 """Machines' clocks may differ by so much without making a time ambiguous."""
@@ -71,7 +74,7 @@ class Timeline:
         self.bases: list[Piece] = []
         self.segments: list[Piece] = []
         """In the order of their entries. They may overlap."""
-        self.unusable: dict[Piece, str] = {}
+        self.unusable: dict[Piece, ArchiveError] = {}
         """What is wrong with each piece that could not be read. The two lists leave these out."""
 
     @property
@@ -213,8 +216,8 @@ class Timeline:
         """Return the error for the first entry that cannot be reached."""
         later = [each.first for each in [*self.segments, *self.bases] if each.last >= index]
         wrong = [
-            why
-            for piece, why in self.unusable.items()
+            str(error)
+            for piece, error in self.unusable.items()
             if piece.first <= index <= piece.last or (piece.kind == pieces.BASE and wanted)
         ]
         if wrong:
@@ -275,9 +278,7 @@ class Timeline:
             self._set_aside(piece, error)
             raise
 
-    def fetch_base(
-        self, index: int, path: Path, progress: Callable[[int, int], None] | None = None
-    ) -> int:
+    def fetch_base(self, index: int, path: Path, progress: Progress = no_progress) -> int:
         """Unpack to `path` the newest sound base that leads to `index`, and return its index."""
         while True:
             self._check_reachable(index)
@@ -294,43 +295,35 @@ class Timeline:
 
     def check(self, piece: Piece, into: IO[bytes] | None = None) -> None:
         """Read a piece, if wanted `into` a file. Raise `PieceMissing` or `PieceDamaged`."""
-        summed = _Summed(into)
         try:
-            self.place.load(piece.name, cast("IO[bytes]", summed))
-            if not summed.digest.hexdigest().startswith(piece.checksum):
+            if not self.place.read(piece.name, into).hex().startswith(piece.checksum):
                 raise PieceDamaged(f"{piece.name} is damaged: its checksum is wrong.")
         except (PieceMissing, PieceDamaged) as error:
             self._set_aside(piece, error)
             raise
 
+    def is_sound(self, piece: Piece) -> bool:
+        """Read a piece, and return whether it is there and whole."""
+        try:
+            self.check(piece)
+        except (PieceMissing, PieceDamaged):
+            return False
+        return True
+
     def _set_aside(self, piece: Piece, error: ArchiveError) -> None:
-        self.unusable[piece] = str(error)
+        self.unusable[piece] = copy(error)  # A copy has no traceback, which holds the data.
         self.segments = [each for each in self.segments if each != piece]
         self.bases = [each for each in self.bases if each != piece]
 
 
-class _Summed:
-    """Computes the SHA-256 of what is written to it, and passes that on."""
-
-    def __init__(self, into: IO[bytes] | None) -> None:
-        self.digest = hashlib.sha256()
-        self._into = into
-
-    def write(self, data: bytes) -> None:
-        self.digest.update(data)
-        if self._into is not None:
-            self._into.write(data)
-
-
-def _unpack(packed: IO[bytes], path: Path, progress: Callable[[int, int], None] | None) -> None:
+def _unpack(packed: IO[bytes], path: Path, progress: Progress) -> None:
     size = packed.tell()
     packed.seek(0)
-    path.touch(0o600)
+    path.touch(PRIVATE_MODE)
     with gzip.GzipFile(fileobj=packed, mode="rb") as source, path.open("wb") as target:
-        while data := source.read(pieces.CHUNK_BYTES):
+        while data := source.read(CHUNK_BYTES):
             target.write(data)
-            if progress is not None:
-                progress(packed.tell(), size)
+            progress(packed.tell(), size)
 
 
 def local_time(time_ms: int) -> str:

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import gzip
 import io
+from pathlib import Path
 from typing import IO, TYPE_CHECKING
+
+from django.core.files.storage import FileSystemStorage
 
 from raftdjango.archive import pieces
 from raftdjango.archive.errors import ArchiveError, PieceDamaged
 from raftdjango.archive.pieces import Piece
 from raftdjango.entries import Restore, decode_command
+from raftdjango.files.places import CHUNK_BYTES, get_storage, is_alias, open_place
+from raftdjango.files.privacy import PUBLIC_STORAGES, why_public
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from raftdjango.archive.timeline import Timeline
     from raftdjango.entries.feed import FeedEntry
+    from raftdjango.files.places import Place
 
 RESTORE_BYTES_MAX = 128
 """No `Restore` command is longer, so longer commands need not be decoded to find one."""
@@ -23,6 +29,19 @@ _RESTORE_FIELD = b"\x62\x22\x0a\x20"
 """How the field `restore` of a command begins, with its digest of 32 bytes."""
 ENTRY_OVERHEAD_BYTES = 200
 """What an entry counts for in a segment besides its command, for the memory that it takes."""
+
+
+def open_private_place(where: str | Path) -> Place:
+    """Return the place to write to. Refuse one that visitors of the site can see."""
+    if not is_alias(where) and not Path(where).is_absolute():
+        raise ArchiveError(f"{where} is neither an alias in STORAGES nor an absolute path.")
+    if where in PUBLIC_STORAGES:
+        why = "holds what visitors of the site can see"
+    else:
+        why = why_public(get_storage(str(where)) if is_alias(where) else FileSystemStorage(where))
+    if why:
+        raise ArchiveError(f"The archive has passwords and sessions, but {where} {why}.")
+    return open_place(where)
 
 
 def is_restore(entry: FeedEntry) -> bool:
@@ -88,7 +107,7 @@ def write_base(
     `scratch` is an empty file for the compressed data. `pause` is called often, and may raise.
     """
     with gzip.GzipFile("", "wb", pieces.GZIP_LEVEL, scratch, mtime=0) as packed:
-        while data := database.read(pieces.CHUNK_BYTES):
+        while data := database.read(CHUNK_BYTES):
             packed.write(data)
             pause()
     piece = Piece(

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.places import Folder, open_private_place
+from raftdjango.archive.writing import open_private_place
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
+from raftdjango.files.places import Folder
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

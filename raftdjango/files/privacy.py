@@ -13,10 +13,8 @@ from django.utils.translation import gettext
 if TYPE_CHECKING:
     from django.core.files.storage import Storage
 
-PRIVATE_MODE = 0o600
 PUBLIC_STORAGES = ("default", "staticfiles")
 """The aliases of the storages whose files a site shows to its visitors."""
-IN_MEMORY_BYTES = 1024 * 1024
 
 
 def why_public(storage: Storage) -> str:
@@ -42,19 +40,6 @@ def why_public(storage: Storage) -> str:
     if "public" in str(getattr(storage, "default_acl", "")).lower():
         return gettext("makes its files public by its default_acl")
     return ""
-
-
-def file_mode(alias: str) -> int:
-    """Return the mode for new files of a file system storage. Django's lets anyone read them."""
-    options = settings.STORAGES[alias].get("OPTIONS", {})
-    return options.get("file_permissions_mode") or PRIVATE_MODE
-
-
-def read_in_chunks(storage: Storage) -> Storage:
-    """Keep django-storages from downloading a whole file into memory, as it does by default."""
-    if getattr(storage, "max_memory_size", None) == 0:
-        storage.max_memory_size = IN_MEMORY_BYTES  # type: ignore[attr-defined]
-    return storage
 
 
 def _bucket(storage: Storage) -> list[str]:

@@ -1,50 +1,28 @@
-"""`--storage`: uploads backups to one of the project's `STORAGES`, and downloads them.
-
-Files are streamed in chunks, so a backup may be larger than memory.
-"""
+"""`--storage`: uploads backups to one of the project's `STORAGES`, and downloads them."""
 
 from __future__ import annotations
 
 import hashlib
-import os
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, TYPE_CHECKING
-from uuid import uuid4
+from typing import TYPE_CHECKING
 
 from django.conf import settings
-from django.core.files import File
-from django.core.files.storage import FileSystemStorage, InvalidStorageError, storages
 from django.utils.translation import gettext
 
-from raftdjango.files.durable import sync_folder
-from raftdjango.files.privacy import PRIVATE_MODE, PUBLIC_STORAGES, read_in_chunks, why_public
+from raftdjango.files.places import CHUNK_BYTES, PlaceError, get_storage, open_storage
+from raftdjango.files.privacy import PUBLIC_STORAGES, why_public
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
-    from django.core.files.storage import Storage
-
-CHUNK_BYTES = 1024 * 1024
-
-
-class _FileWithProgress(File):  # type: ignore[type-arg]
-    """A file that reports, after each read, how much of it has been read."""
-
-    def __init__(self, file: IO[bytes], progress: Callable[[int, int], None]) -> None:
-        super().__init__(file)
-        self._source = file
-        self._progress = progress
-
-    def read(self, *size: int) -> bytes:
-        data = self._source.read(*size)
-        self._progress(self._source.tell(), self.size)
-        return data
+    from raftdjango.files.places import InStorage
+    from raftdjango.files.progress import Progress
 
 
-def find_storage(alias: str) -> Storage:
+def find_storage(alias: str) -> InStorage:
     """Return the storage of this alias. Refuse an unknown one, or one that visitors can see."""
     usable = ", ".join(sorted(set(settings.STORAGES) - set(PUBLIC_STORAGES))) or gettext("none yet")
     if alias in PUBLIC_STORAGES:
@@ -57,19 +35,18 @@ def find_storage(alias: str) -> Storage:
             % {"alias": alias, "usable": usable}
         )
     try:
-        storage = storages[alias]
-    except InvalidStorageError as error:
+        return open_storage(alias)
+    except PlaceError as error:
         raise CommandRefused(
             gettext("%(error)s Aliases in STORAGES for backups: %(usable)s.")
-            % {"error": f"{error}".rstrip(".") + ".", "usable": usable}
+            % {"error": f"{error.__cause__}".rstrip(".") + ".", "usable": usable}
         ) from error
-    return read_in_chunks(storage)
 
 
-def find_private_storage(alias: str) -> Storage:
+def find_private_storage(alias: str) -> InStorage:
     """Return the storage for a new backup. Also refuse one that shares a public one's place."""
-    storage = find_storage(alias)
-    if why := why_public(storage):
+    place = find_storage(alias)
+    if why := why_public(get_storage(alias)):
         raise CommandRefused(
             gettext(
                 "The storage %(alias)s %(why)s, and a backup has passwords and sessions. Give it a "
@@ -77,16 +54,13 @@ def find_private_storage(alias: str) -> Storage:
             )
             % {"alias": alias, "why": why}
         )
-    options = settings.STORAGES[alias].get("OPTIONS", {})
-    if isinstance(storage, FileSystemStorage) and "file_permissions_mode" not in options:
-        storage.file_permissions_mode = PRIVATE_MODE  # By default anyone may read uploads.
-    return storage
+    return place
 
 
-def check_name_unused(storage: Storage, name: str) -> None:
+def check_name_unused(place: InStorage, name: str) -> None:
     """Refuse a name that exists: some storages would choose another, and some would overwrite."""
     with _storage_errors_as_refusals(name):
-        if not storage.exists(name):
+        if not place.exists(name):
             return
     raise CommandRefused(
         gettext("%(name)s is there already. Choose another name, or delete it first.")
@@ -94,66 +68,41 @@ def check_name_unused(storage: Storage, name: str) -> None:
     )
 
 
-def upload(
-    storage: Storage,
-    name: str,
-    path: Path,
-    on_sent: Callable[[int, int], None],
-    on_checked: Callable[[int, int], None],
-) -> str:
+def upload(place: InStorage, name: str, path: Path, on_sent: Progress, on_checked: Progress) -> str:
     """Upload a file, read it back to check it, and return the name that the storage gave it.
 
     An upload that fails, or fails the check, is deleted.
     """
-    with _storage_errors_as_refusals(name):
-        if not isinstance(storage, FileSystemStorage):
-            return _save_checked(storage, name, path, on_sent, on_checked)
-        # Under its name a file appears only when it is whole, even if this process is killed.
-        target = Path(storage.path(name))
-        part_name = f"{name}.{uuid4().hex[:8]}.part"
-        part = Path(storage.path(part_name))
-        umask = os.umask(0o077)  # Django sets a file's mode only after writing it.
-        if storage.file_permissions_mode != PRIVATE_MODE:
-            os.umask(umask)
-        try:
-            _save_checked(storage, part_name, path, on_sent, on_checked)
-            with part.open("rb") as file:
-                os.fsync(file.fileno())
-            check_name_unused(storage, name)
-            part.rename(target)
-            sync_folder(target.parent)
-        finally:
-            os.umask(umask)
-            part.unlink(missing_ok=True)
-        return name
+    with _storage_errors_as_refusals(name), place.drafting(name) as draft:
+        saved = _save_checked(place, draft, path, on_sent, on_checked)
+        if draft == name:
+            return saved
+        check_name_unused(place, name)  # Another machine may have taken it meanwhile.
+    return name
 
 
 def _save_checked(
-    storage: Storage,
-    name: str,
-    path: Path,
-    on_sent: Callable[[int, int], None],
-    on_checked: Callable[[int, int], None],
+    place: InStorage, name: str, path: Path, on_sent: Progress, on_checked: Progress
 ) -> str:
     size = path.stat().st_size
     try:
         with path.open("rb") as file:
-            name = storage.save(name, _FileWithProgress(file, on_sent))
+            name = place.save(name, file, on_sent)
     except BaseException:
         with suppress(Exception):
             # Another machine may have taken the name meanwhile: delete only a part of this file.
-            left = storage.size(name)
-            if left < size and _read(storage, name, None, left, on_checked) == _digest(path, left):
-                storage.delete(name)
+            left = place.size(name)
+            if left < size and place.read(name, None, on_checked, left) == _digest(path, left):
+                place.delete(name)
         raise
     try:
-        if _read(storage, name, None, size, on_checked) != _digest(path, size):
+        if place.read(name, None, on_checked, size) != _digest(path, size):
             raise CommandRefused(
                 gettext("The backup was damaged on its way, and is deleted. Run the command again.")
             )
     except BaseException:
         with suppress(Exception):
-            storage.delete(name)
+            place.delete(name)
         raise
     return name
 
@@ -168,32 +117,13 @@ def _digest(path: Path, size: int) -> bytes:
 
 
 @contextmanager
-def downloaded(storage: Storage, name: str, progress: Callable[[int, int], None]) -> Iterator[Path]:
+def downloaded(place: InStorage, name: str, progress: Progress) -> Iterator[Path]:
     """Download a file into the temporary folder (`TMPDIR`), and delete it when the context ends."""
     with TemporaryDirectory(prefix="raftctl-") as folder:
         path = Path(folder) / "file"
         with _storage_errors_as_refusals(name), path.open("wb") as file:
-            _read(storage, name, file, storage.size(name), progress)
+            place.read(name, file, progress, place.size(name))
         yield path
-
-
-def _read(
-    storage: Storage,
-    name: str,
-    into: IO[bytes] | None,
-    size: int,
-    progress: Callable[[int, int], None],
-) -> bytes:
-    """Return the SHA-256 digest of a stored file, and copy the file to `into` if that is given."""
-    digest, done = hashlib.sha256(), 0
-    with storage.open(name) as file:
-        while data := file.read(CHUNK_BYTES):
-            digest.update(data)
-            if into is not None:
-                into.write(data)
-            done += len(data)
-            progress(done, size)
-    return digest.digest()
 
 
 @contextmanager
@@ -204,7 +134,8 @@ def _storage_errors_as_refusals(name: str) -> Iterator[None]:
     except CommandRefused:
         raise
     except Exception as error:
+        cause = error.__cause__ if isinstance(error, PlaceError) else error
         raise CommandRefused(
             gettext("The storage failed with %(name)s: %(error)s. Nothing was changed.")
-            % {"name": name, "error": f"{error}".rstrip(".") or type(error).__name__}
+            % {"name": name, "error": f"{cause}".rstrip(".") or type(cause).__name__}
         ) from error

@@ -135,7 +135,8 @@ def back_up_as_of(
 def damage_met(timeline: Timeline) -> list[str]:
     """Return what is wrong with the pieces that the reader has found a way around."""
     # A piece that has gone since it was listed was merged into a larger one, or was too old.
-    return [why for piece, why in timeline.unusable.items() if timeline.place.exists(piece.name)]
+    unusable = timeline.unusable.items()
+    return [str(error) for piece, error in unusable if timeline.place.exists(piece.name)]
 
 
 def batches(entries: Iterable[FeedEntry], length: int) -> Iterator[list[FeedEntry]]:

@@ -28,8 +28,8 @@ from unittest import mock
 import django
 
 from raftdjango.archive import Archive, Timeline
-from raftdjango.archive.places import Folder, InStorage
 from raftdjango.entries import entry_pb2
+from raftdjango.files.places import Folder, InStorage
 from tests.archive.s3 import S3Server
 from tests.harness import applied_index, dump
 from tests.waiting import wait_until

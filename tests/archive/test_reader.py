@@ -12,9 +12,9 @@ import pytest
 from django.core.files.storage import InMemoryStorage
 
 from raftdjango.archive import ArchiveError, MomentMissing, open_archive, pieces
-from raftdjango.archive.places import InStorage
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier, Command, Restore
+from raftdjango.files.places import InStorage
 from tests.archive.writing import START_MS, ArchivedDatabase
 
 

@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 from raftdjango.archive import Archive
-from raftdjango.archive.places import Folder, InStorage
 from raftdjango.entries.feed import FeedEntry
+from raftdjango.files.places import Folder, InStorage
 from raftdjango.node.archiving.segments import SegmentWriter
 from tests.archive.storages import SlowListing
 

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.archive import ArchiveError, pieces, tidying
-from raftdjango.archive.places import InStorage
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier
+from raftdjango.files.places import InStorage
 from raftdjango.node.archiving import upkeep
 from raftdjango.sql.schema import database_path
 from tests.archive.storages import SlowListing
@@ -166,6 +166,17 @@ def test_damage_that_cuts_off_the_present_gets_a_new_base(source, folder, monkey
     (folder / next(iter(keeper.timeline.unusable)).name).unlink()
     run(keeper, source)
     assert not keeper.damage
+
+
+def test_a_piece_that_has_gone_is_no_damage(source, folder):
+    keeper, _ = make_upkeep(source)
+    piece = add(source, 1)
+    content = (folder / piece.name).read_bytes()
+    (folder / piece.name).unlink()
+    assert not keeper.timeline.is_sound(piece)
+    (folder / piece.name).write_bytes(content)  # So the survey does not forget the piece.
+    run(keeper, source)
+    assert (list(keeper.timeline.unusable), keeper.damage) == ([piece], [])
 
 
 def test_a_slow_listing_causes_no_gap_and_no_work_twice(tmp_path, monkeypatch):

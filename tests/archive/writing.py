@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import Applier, Gate, LogEntry, open_database
 from raftdjango.archive import Archive, Piece, Timeline, pieces
-from raftdjango.archive.places import Folder, Place
 from raftdjango.archive.writing import in_segments, write_base, write_segment
 from raftdjango.entries import Body, Command, FormCluster, RaiseLevel, encode_command
 from raftdjango.entries.commands import LEVEL
 from raftdjango.entries.feed import FeedEntry
+from raftdjango.files.places import Folder, Place
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from django.core.files import File
+from django.core.files.base import ContentFile
 from django.core.files.storage import FileSystemStorage, Storage
 
 from raftdjango.ops.backup_storage import (
@@ -39,6 +40,16 @@ class Damaging(FileSystemStorage):
         return name
 
 
+class Reversing(FileSystemStorage):
+    """A storage that keeps its files in another form, as one that encrypts does."""
+
+    def _save(self, name: str, content: Any) -> str:
+        return super()._save(name, ContentFile(content.read()[::-1]))
+
+    def _open(self, name: str, mode: str) -> File:
+        return ContentFile(Path(self.path(name)).read_bytes()[::-1])
+
+
 @pytest.fixture(autouse=True)
 def folder(settings: Any, tmp_path: Path) -> Path:
     def storage(name: str) -> dict[str, Any]:
@@ -48,6 +59,7 @@ def folder(settings: Any, tmp_path: Path) -> Path:
         **settings.STORAGES,
         "backups": storage("django.core.files.storage.FileSystemStorage"),
         "damaging": storage(f"{__name__}.Damaging"),
+        "reversing": storage(f"{__name__}.Reversing"),
     }
     (tmp_path / "file").write_bytes(CONTENT)
     return tmp_path
@@ -66,6 +78,13 @@ def test_there_and_back(folder: Path) -> None:
         check_name_unused(storage, "weekly/a")
 
 
+def test_a_projects_own_storage_class_gets_to_see_the_backup(folder: Path) -> None:
+    upload(find_private_storage("reversing"), "a", folder / "file", quiet, quiet)
+    assert (folder / "there/a").read_bytes() == CONTENT[::-1]
+    with downloaded(find_storage("reversing"), "a", quiet) as path:
+        assert path.read_bytes() == CONTENT
+
+
 def test_what_was_damaged_does_not_stay(folder: Path) -> None:
     with pytest.raises(CommandRefused, match="damaged on its way"):
         upload(find_storage("damaging"), "a", folder / "file", quiet, quiet)
@@ -81,10 +100,10 @@ def test_other_storages(alias: str, told: str) -> None:
         find_storage(alias)
 
 
-@pytest.mark.parametrize("name", ["../a", "none"])
-def test_errors_of_a_storage(name: str) -> None:
+@pytest.mark.parametrize(("name", "why"), [("../a", "The joined path"), ("none", r"\[Errno 2")])
+def test_errors_of_a_storage(name: str, why: str) -> None:
     with (
-        pytest.raises(CommandRefused, match="storage failed"),
+        pytest.raises(CommandRefused, match=f"^The storage failed with {name}: {why}"),
         downloaded(find_storage("backups"), name, quiet),
     ):
         pass

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 from raftcore.types import Role
 from raftdjango.archive import Archive, ArchiveError, pieces
-from raftdjango.archive.places import Folder, open_private_place
+from raftdjango.archive.writing import open_private_place
 from raftdjango.entries import RESTORE_LEVEL, Barrier, member_name
+from raftdjango.files.places import Folder
 from raftdjango.files.space import shortage
 from raftdjango.node.archiving import upkeep
 from raftdjango.node.archiving.bases import BaseFiles

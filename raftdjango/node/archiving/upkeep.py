@@ -10,9 +10,10 @@ from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import ArchiveError, pieces, tidying
-from raftdjango.archive.places import Folder
+from raftdjango.archive.errors import PieceDamaged
 from raftdjango.archive.writing import write_base
 from raftdjango.entries.feed import FeedEntry
+from raftdjango.files.places import Folder
 from raftdjango.node.archiving.times import unix_ms
 
 if TYPE_CHECKING:
@@ -117,7 +118,9 @@ class Upkeep:
         self.spans = spans = timeline.spans()
         end = max((each.last for each in timeline.segments), default=0)
         self.lacks_base = not spans or spans[-1].last < end
-        damage = [why for why in timeline.unusable.values() if "is damaged" in why]
+        damage = [
+            str(each) for each in timeline.unusable.values() if isinstance(each, PieceDamaged)
+        ]
         for why in damage:
             if why not in self.damage:
                 logger.error("In the archive in %s, %s", timeline.place.label, why)

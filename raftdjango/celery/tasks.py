@@ -10,9 +10,9 @@ from django.utils import timezone
 
 from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.files.progress import no_progress
 from raftdjango.ops import backup, rehearsal
 from raftdjango.ops.audit_trail import note_backup
-from raftdjango.ops.replay import no_progress
 from raftdjango.ops.restore import begin_restore
 from raftdjango.ops.verify import begin_verify, compare_members
 

@@ -13,10 +13,11 @@ from raftdjango.applier import open_database, remove_database
 from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of, replicated_aliases
+from raftdjango.files.progress import no_progress
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.as_of import own_timeline, wait_for_archive
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.replay import Replay, back_up_as_of, damage_met, no_progress, replay_to
+from raftdjango.ops.replay import Replay, back_up_as_of, damage_met, replay_to
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, Timeline

@@ -13,19 +13,19 @@ from django.utils.translation import gettext
 from raftdjango.applier import Applier, EnvironmentFault, Gate, LogEntry, open_database
 from raftdjango.archive import ArchiveError
 from raftdjango.entries import decode_verdict
+from raftdjango.files.progress import no_progress
 from raftdjango.ops.backup import writing_backup
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.plain_sqlite import DamagedCopy
 from raftdjango.ops.times import format_time
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
     from raftdjango.archive import Timeline
     from raftdjango.entries.feed import FeedEntry
-
-    Progress = Callable[[int, int], None]
+    from raftdjango.files.progress import Progress
 
 BATCH_ENTRIES, BATCH_BYTES = 2000, 2 * 1024 * 1024
 """A batch ends with the entry that reaches one of these. All its entries are decoded at once."""
@@ -33,10 +33,6 @@ BATCH_ENTRIES, BATCH_BYTES = 2000, 2 * 1024 * 1024
 
 class ReplayFailed(CommandRefused):
     """An entry cannot be applied here, or has another effect than it had on the cluster."""
-
-
-def no_progress(done: int, total: int) -> None:
-    """Ignore a report of progress."""
 
 
 class Replay:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.archive import Timeline
-    from raftdjango.ops.replay import Progress
+    from raftdjango.files.progress import Progress
 
 FILES_KEPT = 3
 """Restores that a script repeats must not fill the disk."""

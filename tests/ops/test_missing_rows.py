@@ -13,13 +13,13 @@ from django.apps import apps
 from django.db import connection
 from django.test import modify_settings
 
+from raftdjango.files.progress import no_progress
 from raftdjango.ops.backup import back_up
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.plan import Plan
 from raftdjango.ops.missing_rows.scratch import planned
 from raftdjango.ops.missing_rows.writing import RowWriter, Written
-from raftdjango.ops.replay import no_progress
 from raftdjango.sql.schema import database_path
 
 APPS = ["tests.ops.store"]

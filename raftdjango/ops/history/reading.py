@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftdjango.archive import Timeline
     from raftdjango.entries import Command
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.ops.replay import Progress
+    from raftdjango.files.progress import Progress
 
 BATCH_ENTRIES = 250
 """So few that the applier finds the commands in the cache of `decode_command()`."""

@@ -2,7 +2,8 @@
 
 * `context.py` gathers what the page shows, `picture.py` draws the members, and `activity.py` the
   plots and the slow writes.
-* `download.py` makes the backup, and `log.py` writes each action into Django's admin log.
+* `log.py` writes each action into Django's admin log.
+* The actions are those operations of `raftdjango.ops.verbs` that declare a button.
 
 `patches/requests.py` keeps the rest of a request for this page from waiting for the cluster.
 """
@@ -16,44 +17,29 @@ from django.contrib.messages.storage.cookie import CookieStorage
 from django.contrib.messages.storage.session import SessionStorage
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
-from django.http import HttpResponseRedirect
+from django.http import FileResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils.text import Truncator
 from django.utils.translation import gettext
 
-from raftdjango.admin.context import actions_of, page_context
-from raftdjango.admin.download import download_backup
+from raftdjango.admin.context import offered, page_context
 from raftdjango.admin.log import log_action
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency.cluster_page import URL_NAME
 from raftdjango.exceptions import ReplicationError
 from raftdjango.models import Cluster
-from raftdjango.ops.actions import carry_out
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.overview import get_overview
+from raftdjango.ops.overview import TIMEOUT_S, get_overview
 from raftdjango.ops.status import Unreachable
+from raftdjango.ops.verbs import BY_VERB, OPERATIONS
+from raftdjango.ops.verbs.operation import Dialog, Outcome
 
 if TYPE_CHECKING:
     from django.http import HttpRequest, HttpResponse
     from django.urls import URLPattern
 
-PERMISSIONS = {
-    "transfer": "change_cluster",
-    "promote": "change_cluster",
-    "remove": "change_cluster",
-    "replace": "change_cluster",
-    "add": "change_cluster",
-    "verify": "change_cluster",
-    "resync": "change_cluster",
-    "reject": "change_cluster",
-    "backup": "backup_cluster",
-}
-"""The permission that each action needs, by verb of `raftctl`."""
-HARMLESS = frozenset({"transfer", "promote", "verify", "backup"})
-"""The verbs that a POST may ask for without `sure`."""
-FIELDS = {"add": ("name", "url"), "reject": ("index",)}
-"""The parameters that a verb takes besides `alias` and `node`."""
+BUTTONS = {each.verb: each.button for each in OPERATIONS if each.button is not None}
 MESSAGE_LENGTH_MAX = 1200
 """Django drops a message that does not fit into its cookie."""
 
@@ -83,7 +69,7 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def may(self, request: HttpRequest, verb: str) -> bool:
         """Return whether the user may carry out a verb. Unknown verbs are denied."""
-        return verb in PERMISSIONS and request.user.has_perm(f"raftdjango.{PERMISSIONS[verb]}")
+        return verb in BUTTONS and request.user.has_perm(f"raftdjango.{BUTTONS[verb].permission}")
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
@@ -96,7 +82,7 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             request._messages = CookieStorage(request)  # type: ignore[attr-defined]
         if request.method == "POST" or "verb" in request.GET:
             return self._handle_action(request)
-        context = page_context({verb for verb in PERMISSIONS if self.may(request, verb)})
+        context = page_context({verb for verb in BUTTONS if self.may(request, verb)})
         context |= extra_context or {}
         if "live" in request.GET:
             return TemplateResponse(request, "admin/raftdjango/_live.html", context)
@@ -114,49 +100,50 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         verb, alias, node = (given.get(key, "") for key in ("verb", "alias", "node"))
         if not self.may(request, verb) or alias not in replicated_aliases():
             raise PermissionDenied
-        fields = {name: given.get(name, "").strip() for name in FIELDS.get(verb, ())}
-        if not is_post or not (verb in HARMLESS or "sure" in given):
-            return self._confirmation(request, verb, alias, node, fields)
-        response: HttpResponse = HttpResponseRedirect(request.path)
-        level = messages.SUCCESS
+        button = BUTTONS[verb]
+        typed = {field.name: given.get(field.name, "").strip() for field in button.fields}
+        if not is_post or ((button.is_destructive or typed) and "sure" not in given):
+            return self._confirmation(request, verb, alias, node, typed)
+        options = {"node": node} | {field.option: typed[field.name] for field in button.fields}
         asked_by = f"{request.user.get_username()} in the admin of {get_settings().node_id}"
+        operation = BY_VERB[verb](alias, Dialog(), timeout=TIMEOUT_S, asked_by=asked_by, **options)
         try:
-            if verb == "backup":
-                response, result = download_backup(alias, asked_by=asked_by)
-            else:
-                result = carry_out(verb, alias, node, asked_by=asked_by, **fields)
+            outcome, has_failed = operation.run_in_admin(), False
         except (CommandRefused, Unreachable, ReplicationError) as refusal:
-            result, level = str(refusal), messages.ERROR
-        subject = node or fields.get("name", "")
+            outcome, has_failed = Outcome(str(refusal)), True
         is_logged = log_action(
-            request.user, verb, alias, subject, result, has_failed=level == messages.ERROR
+            request.user, verb, alias, options["node"], outcome.text, has_failed=has_failed
         )
-        if not response.streaming:
-            self.message_user(request, Truncator(result).chars(MESSAGE_LENGTH_MAX), level)
+        if outcome.file is None:
+            level = messages.ERROR if has_failed else messages.SUCCESS
+            self.message_user(request, Truncator(outcome.text).chars(MESSAGE_LENGTH_MAX), level)
         if not is_logged:
             late = gettext(
                 "The admin's log does not have this action yet. It follows when this machine can "
                 "write."
             )
             self.message_user(request, late, messages.WARNING)
-        if verb == "add" and level == messages.ERROR:  # The form keeps what was typed.
-            return self._confirmation(request, verb, alias, node, fields)
-        return response
+        if outcome.file is not None:
+            return FileResponse(outcome.file, as_attachment=True, filename=outcome.filename)  # type: ignore[return-value]
+        if has_failed and any(field.type != "hidden" for field in button.fields):
+            return self._confirmation(request, verb, alias, node, typed)  # It keeps what was typed.
+        return HttpResponseRedirect(request.path)
 
     def _confirmation(
-        self, request: HttpRequest, verb: str, alias: str, node: str, fields: dict[str, str]
+        self, request: HttpRequest, verb: str, alias: str, node: str, typed: dict[str, str]
     ) -> HttpResponse:
         """Show what an action will do, or go back to the page if it cannot work now."""
         overview = get_overview(alias)
-        for action in actions_of(overview):
+        for action in offered(overview):
             if action.verb == verb and action.node in {node, ""}:
+                label, values = action.button.label, {**typed, **action.facts}
                 context = {
-                    "title": f"{action.node}: {action.label}" if action.node else action.label,
+                    "title": f"{action.node}: {label}" if action.node else label,
                     "action": action,
                     "alias": alias,
                     "has_several_databases": len(replicated_aliases()) > 1,
                     "health": overview.status["health"],
-                    "fields": fields,
+                    "fields": [(each, str(values[each.name])) for each in action.button.fields],
                 }
                 return self._page(request, "confirm.html", context)
         refusal = gettext("Nothing was changed: that action is not possible at the moment.")

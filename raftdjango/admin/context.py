@@ -14,12 +14,10 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.admin.activity import activity_context
-from raftdjango.admin.download import offered_download
 from raftdjango.admin.picture import draw
 from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency import local
-from raftdjango.ops.actions import offered
 from raftdjango.ops.archive_status import describe_archive
 from raftdjango.ops.audit_trail import read_audit_trail
 from raftdjango.ops.local_node import node_client
@@ -27,12 +25,13 @@ from raftdjango.ops.overview import get_overview
 from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.replicas import describe_place, describe_replicas
 from raftdjango.ops.status import remarks
+from raftdjango.ops.verbs import OPERATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-    from raftdjango.ops.actions import Action
     from raftdjango.ops.overview import Overview
+    from raftdjango.ops.verbs.operation import Offer
 
     Question = tuple[str, Callable[[str], Any]]
 
@@ -44,8 +43,6 @@ STATES = {
     "down": _("down"),
     "unknown": _("unknown"),
 }
-REMEDIES = {"differs": "resync", "down": "replace"}
-"""The action that is repeated beside the problem of a member in this state."""
 EVENTS_SHOWN, EVENTS_MAX = 6, 100
 
 
@@ -63,9 +60,10 @@ def page_context(verbs: Collection[str]) -> dict[str, Any]:
     }
 
 
-def actions_of(overview: Overview) -> list[Action]:
-    """Return all actions that can work now."""
-    return [*offered(overview), *offered_download(overview)]
+def offered(overview: Overview) -> list[Offer]:
+    """Return the buttons that can work from this machine now."""
+    offers = [offer for operation in OPERATIONS for offer in operation.offers(overview)]
+    return sorted(offers, key=lambda offer: offer.button.position)
 
 
 def _side_by_side(questions: Iterable[Question]) -> list[Any]:
@@ -95,7 +93,7 @@ def _activity(alias: str) -> dict[str, Any]:
 
 def _database(overview: Overview, verbs: Collection[str]) -> dict[str, Any]:
     status, now = overview.status, datetime.now(UTC)
-    actions = [action for action in actions_of(overview) if action.verb in verbs]
+    actions = [action for action in offered(overview) if action.verb in verbs]
     members = [_member(row, status, actions, now) for row in status["members"]]
     _mark_versions(members)
     events = [
@@ -129,7 +127,7 @@ def _database(overview: Overview, verbs: Collection[str]) -> dict[str, Any]:
 def _health(health: Mapping[str, Any], members: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Return the summary and the problems that it does not name, each with its remedy."""
     remedies = {
-        member["id"]: [a for a in member["actions"] if a.verb == REMEDIES.get(member["state"])]
+        member["id"]: [a for a in member["actions"] if a.button.remedy_for == member["state"]]
         for member in members
     }
     problems = [
@@ -157,7 +155,7 @@ def _notes(overview: Overview) -> list[str]:
 
 
 def _member(
-    row: Mapping[str, Any], status: Mapping[str, Any], actions: Sequence[Action], now: datetime
+    row: Mapping[str, Any], status: Mapping[str, Any], actions: Sequence[Offer], now: datetime
 ) -> dict[str, Any]:
     since = _moment(row.get("since"))
     return {
@@ -187,7 +185,7 @@ def _replicas(replicas: Mapping[str, Any] | None) -> dict[str, Any] | None:
     return {"summary": describe_replicas(replicas), "branches": lists[0]}
 
 
-def _on(node: str, actions: Sequence[Action]) -> list[Action]:
+def _on(node: str, actions: Sequence[Offer]) -> list[Offer]:
     return [action for action in actions if action.node == node]
 
 

@@ -10,7 +10,7 @@ from django.utils.translation import gettext
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.status import Unreachable, get_status
+from raftdjango.ops.status import Unreachable, wait_until_open
 from raftdjango.ops.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
@@ -118,6 +118,6 @@ def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -
 
 def _is_archiving(alias: str) -> bool:
     try:
-        return bool(get_status(alias, timeout_s=STATUS_TIMEOUT_S).get("archive"))
+        return bool(wait_until_open(alias, timeout_s=STATUS_TIMEOUT_S).get("archive"))
     except Unreachable:
         return False

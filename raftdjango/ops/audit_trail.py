@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import getpass
 import os
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings, group_of
 from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
+from raftdjango.ops.status import polling
 
 if TYPE_CHECKING:
     from raftdjango.node.status.audit_trail.files import Event
@@ -39,9 +39,9 @@ def note(
     event = new_event(kind, node or settings.node_id, text, asked_by=asked_by)
     with suppress(OSError):  # The disk is full, or no raftnode has ever run here.
         path = leave_note(settings.group_dir(group_of(alias)), event)
-        deadline = time.monotonic() + WAIT_S
-        while wait and path.exists() and time.monotonic() < deadline:
-            time.sleep(0.05)
+        for _ in polling(WAIT_S if wait else 0):
+            if not path.exists():
+                break
 
 
 def note_backup(alias: str, index: int, target: str, *, asked_by: str = "") -> None:

@@ -7,7 +7,7 @@ import json
 import socket
 from concurrent.futures import as_completed
 from contextlib import closing, suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import DatabaseError
 
@@ -25,7 +25,10 @@ from raftdjango.node.status.summary import down
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.status import Unreachable, get_status
 from raftdjango.wire.peer_pb2 import CopyPart
-from raftdjango.wire.status import MemberState
+from raftdjango.wire.status import Health, MemberState
+
+if TYPE_CHECKING:
+    from raftdjango.wire.status import MemberStatus
 
 TIMEOUT_S = 0.7
 """How long this machine's raftnode may take to answer, and after it the other members."""
@@ -46,6 +49,30 @@ class Overview(NamedTuple):
     def is_local(self) -> bool:
         """Whether this machine's raftnode gave the status."""
         return self.source is not None and not self.local_problem
+
+    @property
+    def members(self) -> list[MemberStatus]:
+        """The members on which this machine can act, which are none on a replica."""
+        status = self.status
+        if self.source is None or not status.get("cluster_id") or "replica" in status:
+            return []
+        return [row for row in status["members"] if row.get("wanted") != "leaving"]
+
+    @property
+    def reaches_leader(self) -> bool:
+        """Whether this machine is a member whose raftnode knows a leader."""
+        return bool(self.members) and self.is_local and self.status["leader"] is not None
+
+    def can_commit(self, level: int) -> bool:
+        """Return whether this machine can commit an entry that needs this level."""
+        status = self.status
+        return (
+            self.reaches_leader
+            and status.get("stuck_entry") is None
+            and status.get("ready", False)
+            and status["health"]["state"] != Health.READ_ONLY
+            and status["level"] >= level
+        )
 
 
 def get_overview(alias: str) -> Overview:

@@ -5,40 +5,44 @@ The checks here only give the operator a clear answer. `node/raft/stuck/` makes 
 
 from __future__ import annotations
 
-import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.node.link.copy_client import CopyClients
 from raftdjango.node.raft.stuck.rejection import PROMISE_MS, REPORT_VALID_S
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.status import POLL_S, Unreachable, get_status, wait_for_leader
+from raftdjango.ops.status import Unreachable, get_status, is_open, polling, wait_for_leader
 from raftdjango.wire.peer_pb2 import CopyPart, StuckEntry
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftdjango.wire.status import StuckEntryStatus
+
 DECISION_S = PROMISE_MS / 1000 + 10
+_STUCK = {
+    "applying": "is still applying it",
+    "failed": "has stopped at it",
+    "silent": "does not answer",
+    "behind": "has not reached it",
+}
+"""What `raftctl reject` says of a member, by the member's progress with the entry."""
 
 
 def find_stuck_entry(
     alias: str, index: int, lost: Sequence[str], *, timeout_s: float
-) -> dict[str, Any]:
+) -> StuckEntryStatus:
     """Return the status of the stuck entry, or raise `CommandRefused` if it cannot be rejected.
 
     `index` is the entry that the operator means, or 0 for any.
     """
     # A node needs some seconds to notice that an entry is long, and to hear from the others.
-    deadline = time.monotonic() + REPORT_VALID_S
-    while True:
-        entry: dict[str, Any] | None = wait_for_leader(alias, timeout_s=timeout_s, level=1).get(
-            "stuck_entry"
-        )
-        if (entry and "silent" not in entry["members"].values()) or time.monotonic() > deadline:
+    for _ in polling(REPORT_VALID_S):
+        entry = wait_for_leader(alias, timeout_s=timeout_s, level=1).get("stuck_entry")
+        if entry and "silent" not in entry["members"].values():
             break
-        time.sleep(POLL_S)
     if entry is None:
         raise CommandRefused(
             "Nothing was changed: this machine is not stuck on any entry. See the others: "
@@ -71,8 +75,32 @@ def _why_not(members: dict[str, str], lost: Sequence[str]) -> str:
     return ""
 
 
+def format_stuck_entry(entry: StuckEntryStatus, lost: Sequence[str]) -> str:
+    """Return what `raftctl reject` shows of the entry before it asks."""
+    lines = [f"Entry {entry['index']} (tables: {', '.join(entry['tables']) or 'unknown'}):"]
+    lines += [f"  {name} {_STUCK[progress]}" for name, progress in entry["members"].items()]
+    if entry["error"]:
+        lines.append(f"The error on this machine: {entry['error']}")
+    if entry["restarted"]:
+        lines.append(
+            f"Restarted since the entry came: {', '.join(entry['restarted'])}. If such a machine "
+            "has lost power or its database, it may have applied and confirmed the entry before."
+        )
+    lines += [
+        f"{name} will be removed from the cluster. If it has applied the entry, a write that it "
+        "has confirmed is lost."
+        for name in lost
+    ]
+    return "\n".join(lines)
+
+
 def reject(
-    alias: str, entry: dict[str, Any], lost: Sequence[str], *, timeout_s: float, asked_by: str = ""
+    alias: str,
+    entry: StuckEntryStatus,
+    lost: Sequence[str],
+    *,
+    timeout_s: float,
+    asked_by: str = "",
 ) -> None:
     """Have all nodes reject the entry that the operator has seen, and wait for their decision."""
     settings, index = get_settings(), entry["index"]
@@ -85,11 +113,10 @@ def reject(
         raise CommandRefused(
             f"This machine's raftnode did not take the request: {error}."
         ) from error
-    deadline = time.monotonic() + DECISION_S
-    while time.monotonic() < deadline:
-        time.sleep(POLL_S)
-        with suppress(Unreachable):  # The raftnode is reopening the database.
-            status = get_status(alias, timeout_s=timeout_s)
+    for _ in polling(DECISION_S):
+        with suppress(Unreachable):  # The raftnode is being restarted.
+            if not is_open(status := get_status(alias, timeout_s=timeout_s)):
+                continue
             if index in status["rejected_entries"]:
                 note(alias, "rejection", f"Entry {index:,} was rejected.", asked_by=asked_by)
                 return

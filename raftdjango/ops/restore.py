@@ -32,7 +32,7 @@ from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.shard_files import check_is_of_shard, check_keys
-from raftdjango.ops.status import get_status, wait_for_leader
+from raftdjango.ops.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.peer_pb2 import CopyPart
 
@@ -91,7 +91,7 @@ class PendingRestore:
         if self._alias == KEYS_ALIAS:
             check_keys(self.path)
         digest = _sync_and_digest(self.path, on_read)
-        status = get_status(self._alias, timeout_s=self._timeout_s)
+        status = wait_until_open(self._alias, timeout_s=self._timeout_s)
         members = [
             Recipient(row["id"], row["address"], row["voter"])
             for row in status["members"]

@@ -15,7 +15,7 @@ from raftdjango.node.link.copy_client import CopyClients
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import get_overview, status_of_member
-from raftdjango.ops.status import Unreachable, get_status
+from raftdjango.ops.status import Unreachable, get_status, polling
 from raftdjango.wire.peer_pb2 import CopyPart
 
 POLL_S = 0.3
@@ -32,17 +32,16 @@ def resync(alias: str, node: str, *, timeout_s: float, copy_timeout_s: float) ->
     """Start a resync, wait until the member serves the copy, and return its applied index."""
     begin_resync(alias, node, timeout_s=timeout_s)
     address = _address(alias, node, timeout_s)
-    deadline = time.monotonic() + copy_timeout_s
     reason = "it gives no status"
-    while time.monotonic() < deadline:
-        time.sleep(POLL_S)
+    time.sleep(POLL_S)  # At first the member may still serve an earlier copy.
+    for _ in polling(copy_timeout_s, POLL_S):
         try:
             if address:
                 status = status_of_member(alias, node, address, timeout_s=timeout_s)
             else:
                 status = get_status(alias, timeout_s=timeout_s)
         except (Unreachable, OSError):
-            continue  # The raftnode is reopening the database.
+            continue  # The raftnode is being restarted.
         if status["ready"]:
             if status.get("from_copy", True):
                 return int(status["applied_index"])

@@ -22,9 +22,10 @@ from raftdjango.ops.replicas import replica_problem, with_cluster
 from raftdjango.wire.old_releases import UPGRADE
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from raftdjango.client.interface import NodeClient
+    from raftdjango.wire.status import Status
 
 POLL_S = 0.1
 MEMBER_TIMEOUT_S = 2.0
@@ -85,19 +86,46 @@ def _why_unreachable(error: Exception) -> str:
     return text
 
 
+def polling(seconds: float, pause_s: float = POLL_S) -> Iterator[None]:
+    """Yield at once, and again after each pause until `seconds` have passed."""
+    deadline = time.monotonic() + seconds
+    yield
+    while time.monotonic() < deadline:
+        time.sleep(pause_s)
+        yield
+
+
+def is_open(status: Status) -> bool:
+    """Return False for the short status of a member whose database is closed.
+
+    Such a member is joining, healing or reopening its database. It knows nothing of the others.
+    """
+    return bool(status["members"]) or "replica" in status
+
+
+def wait_until_open(alias: str, *, timeout_s: float) -> Status:
+    """Return the status once the database is open. After `timeout_s`, raise `Unreachable`."""
+    for _ in polling(timeout_s):
+        status = get_status(alias, timeout_s=timeout_s)
+        if is_open(status):
+            return status
+    raise Unreachable(status["health"]["summary"])
+
+
 def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> dict[str, Any]:
     """Return the status once there is a leader and the cluster works at `level` or higher.
 
     A new cluster takes a few seconds to raise its level. After `timeout_s`, raise `CommandRefused`.
     """
-    deadline = time.monotonic() + timeout_s
-    while True:
+    for _ in polling(timeout_s):
         status = get_status(alias, timeout_s=timeout_s, may_start=True)
         if status["leader"] is not None and status["level"] >= level:
             return status
-        if time.monotonic() > deadline:
-            break
-        time.sleep(POLL_S)
+    if status["cluster_id"] and not is_open(status):
+        raise CommandRefused(
+            gettext("Nothing was changed, since this machine is not ready: %(reason)s.")
+            % {"reason": status["not_ready_reason"]}
+        )
     if status["leader"] is None and status["cluster_id"]:
         raise CommandRefused(
             gettext(

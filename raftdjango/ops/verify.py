@@ -17,7 +17,7 @@ from raftdjango.node.link.copy_client import CopyClients
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.parallel import map_in_threads
-from raftdjango.ops.status import get_status, wait_for_leader
+from raftdjango.ops.status import wait_for_leader, wait_until_open
 
 if TYPE_CHECKING:
     from raftdjango.node.database.comparing import Digests
@@ -44,7 +44,7 @@ def begin_verify(alias: str, *, timeout_s: float, asked_by: str = "") -> int:
 def compare_members(alias: str, *, timeout_s: float) -> tuple[int, list[MemberComparison]]:
     """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)
-    status = get_status(alias, timeout_s=timeout_s)
+    status = wait_until_open(alias, timeout_s=timeout_s)
     lines = CopyClients(get_settings(), group_of(alias))
 
     def ask(member: dict[str, Any]) -> Digests | str:

@@ -7,9 +7,8 @@ from django.db.backends.sqlite3 import _functions
 
 from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.management.reject_text import format_stuck_entry
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.reject import find_stuck_entry, reject
+from raftdjango.ops.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.resync import resync
 from raftdjango.ops.status import remarks
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, write

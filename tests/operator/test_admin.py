@@ -33,6 +33,8 @@ from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import Overview
+from raftdjango.ops.verbs import OPERATIONS
+from raftdjango.ops.verbs.operation import Outcome
 from raftdjango.wire.status import MemberState
 from tests.operator.fakes import LEADER_STATUS
 from tests.ops.databases import cluster_database, rows
@@ -200,15 +202,22 @@ class ActionTests(OperatorTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        patch = mock.patch("raftdjango.admin.carry_out", return_value="It is done.")
-        self.carry_out = self.enterContext(patch)
+        self.carry_out = mock.Mock(return_value="It is done.")
+        for each in OPERATIONS:
+            if each.button and each.verb != "backup":
+                self.enterContext(
+                    mock.patch.object(each, "run_in_admin", lambda it: Outcome(self.carry_out(it)))
+                )
         self.logged = self.enterContext(mock.patch("raftdjango.admin.log_action"))
 
     def post(self, **fields: str) -> Any:
         return self.client.post(PAGE, {"alias": "default", "node": "n2", **fields}, follow=True)
 
     def test_an_action_needs_its_permission_and_a_known_verb_and_alias(self) -> None:
-        for fields in ({"verb": "propose"}, {"verb": ""}, {"verb": "verify", "alias": "plain"}):
+        for fields in (
+            *({"verb": verb} for verb in ("propose", "restore", "")),
+            {"verb": "verify", "alias": "plain"},
+        ):
             assert self.post(**fields, sure="yes").status_code == 403
         self.allow("view_cluster", "backup_cluster")
         assert self.post(verb="transfer").status_code == 403
@@ -225,12 +234,23 @@ class ActionTests(OperatorTestCase):
         assert not self.carry_out.called
         self.assertContains(self.post(verb="remove", sure="yes"), "It is done.")
         self.assertContains(self.post(verb="transfer"), "It is done.")
-        assert self.carry_out.call_args_list == [
-            mock.call(
-                verb, "default", "n2", asked_by=f"olivia in the admin of {get_settings().node_id}"
-            )
-            for verb in ("remove", "transfer")
-        ]
+        asked_by = f"olivia in the admin of {get_settings().node_id}"
+        assert [
+            (each.verb, each.alias, each.options.node, each.options.asked_by)
+            for (each,), _ in self.carry_out.call_args_list
+        ] == [(verb, "default", "n2", asked_by) for verb in ("remove", "transfer")]
+
+    def test_a_form_needs_sure_and_keeps_what_was_typed_after_a_refusal(self) -> None:
+        typed = {"verb": "add", "node": "", "name": " n4 ", "url": "http://n4"}
+        self.assertContains(self.post(**typed), 'name="name" value="n4"')
+        assert not self.carry_out.called
+        self.carry_out.side_effect = CommandRefused("Not now.")
+        self.assertContains(self.post(**typed, sure="yes"), 'name="url" value="http://n4"')
+        options = self.carry_out.call_args.args[0].options
+        assert (options.node, options.url) == ("n4", "http://n4")
+        self.logged.assert_called_once_with(
+            self.user, "add", "default", "n4", "Not now.", has_failed=True
+        )
 
     def test_an_action_that_is_no_longer_offered(self) -> None:
         self.assertContains(self.post(verb="replace"), "not possible at the moment")
@@ -240,7 +260,7 @@ class ActionTests(OperatorTestCase):
         with cluster_is(status(stuck_entry=stuck)):
             self.assertContains(self.post(verb="reject", node=""), 'name="index" value="1234"')
             self.post(verb="reject", node="", index="1234", sure="yes")
-        assert self.carry_out.call_args.kwargs["index"] == "1234"
+        assert self.carry_out.call_args.args[0].options.index == "1234"
 
     def test_an_action_runs_outside_of_the_transaction_of_atomic_requests(self) -> None:
         outside = len(connection.atomic_blocks)
@@ -264,11 +284,11 @@ class ActionTests(OperatorTestCase):
     def test_a_backup_has_a_permission_of_its_own(self) -> None:
         assert self.post(verb="backup").status_code == 403
         self.allow("view_cluster", "backup_cluster")
-        noted = self.enterContext(mock.patch("raftdjango.admin.download.note_backup"))
+        noted = self.enterContext(mock.patch("raftdjango.ops.verbs.backups.note_backup"))
         database = cluster_database(Path(self.enterContext(TemporaryDirectory())) / "db")
-        with mock.patch("raftdjango.admin.download.database_path", lambda alias: database):
+        with mock.patch("raftdjango.ops.verbs.backups.database_path", lambda alias: database):
             answer = self.post(verb="backup")
-            with mock.patch("raftdjango.admin.download.DOWNLOAD_BYTES_MAX", 1000):
+            with mock.patch("raftdjango.ops.verbs.backups.DOWNLOAD_BYTES_MAX", 1000):
                 self.assertContains(self.post(verb="backup"), "raftctl backup FILE")
                 assert "verb=backup" not in self.page(status())
         assert 'filename="default-7.sqlite3"' in answer["Content-Disposition"]

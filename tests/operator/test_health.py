@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftdjango.admin.context import offered
 from raftdjango.node.status.condition import LATE_S, Lateness, condition_of
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
-from raftdjango.ops.actions import offered
 from raftdjango.ops.overview import Overview
 from raftdjango.wire.status import MemberState
 
@@ -89,7 +89,7 @@ def test_a_steady_delay_gives_a_steady_state_at_any_load(writes_a_second, delay_
 
 def actions(status, local_problem=""):
     found = offered(Overview("default", status, "n1", local_problem))
-    return {f"{action.verb} {action.node}".strip() for action in found}
+    return {f"{action.verb} {action.node}".strip() for action in found} - {"backup"}
 
 
 def test_a_healthy_cluster_offers_no_replacement():

@@ -11,7 +11,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole
-from raftdjango.ops import members
+from raftdjango.ops.verbs import members
 from tests.operator.fakes import LEADER_STATUS, FakeClient, raftnode_says, with_health
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")

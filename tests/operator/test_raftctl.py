@@ -19,10 +19,10 @@ from django.test import override_settings
 
 from raftdjango.conf import get_settings
 from raftdjango.management.commands.raftctl import Command
-from raftdjango.management.formatting import format_table
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.ops import overview
 from raftdjango.ops.status import ago
+from raftdjango.ops.verbs.formatting import format_table
 from tests.operator.fakes import FOLLOWER_STATUS, LEADER_STATUS, raftnode_says, with_health
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")

@@ -16,11 +16,11 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
-from raftdjango.management import backup_verbs
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.ops import as_of, rehearsal, undo
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore_preview import preview
+from raftdjango.ops.verbs import backups
 from tests.applier.replica import sql
 from tests.harness.damage import overwrite_page, root_page
 from tests.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of
@@ -269,9 +269,9 @@ def test_all_databases_are_backed_up_as_of_one_time(
 ) -> None:
     shop.flush()
     clock = iter(range(at("10:00"), at("11:00"), 1000))
-    for module in (as_of, backup_verbs):
+    for module in (as_of, backups):
         monkeypatch.setattr(module, "now_ms", lambda: next(clock))
-    monkeypatch.setattr(backup_verbs, "backup_order", lambda: ["default", "default"])
+    monkeypatch.setattr(backups, "backup_order", lambda: ["default", "default"])
     told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "10 minutes ago")
     assert told.count("is 2025-06-02 09:50:00+00:00.") == 2
 

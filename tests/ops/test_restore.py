@@ -29,7 +29,7 @@ def pending(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings) -> Pendin
     client = SimpleNamespace(cluster_time_ms=lambda: 1000)
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
     status = {"node": "n1", "members": MEMBERS}
-    monkeypatch.setattr(restore, "get_status", lambda alias, timeout_s: status)
+    monkeypatch.setattr(restore, "wait_until_open", lambda alias, timeout_s: status)
     return PendingRestore("default", path, 1.0)
 
 

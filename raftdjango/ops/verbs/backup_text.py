@@ -6,10 +6,10 @@ import shlex
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import described
-from raftdjango.management.formatting import format_number, format_table
 from raftdjango.ops.history.counting import TableCount
 from raftdjango.ops.history.summary import deleted_first
 from raftdjango.ops.times import format_time, local_time
+from raftdjango.ops.verbs.formatting import format_number, format_table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

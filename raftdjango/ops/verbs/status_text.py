@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import group_of
-from raftdjango.management.formatting import UNKNOWN, format_number, format_size, format_table
 from raftdjango.ops.archive_status import describe_archive
 from raftdjango.ops.replicas import describe_place, describe_replicas, replica_problem
 from raftdjango.ops.status import ago, remarks, role_name
+from raftdjango.ops.verbs.formatting import UNKNOWN, format_number, format_size, format_table
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:

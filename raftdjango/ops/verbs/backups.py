@@ -1,0 +1,359 @@
+"""The operations that save the data and look back at it, and what they share with `restore`."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from argparse import ArgumentTypeError
+from contextlib import closing, contextmanager, nullcontext
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Self
+
+from django.template.defaultfilters import filesizeformat
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.backends.sqlite3.replication import catch_up
+from raftdjango.conf import database_path, group_of
+from raftdjango.files.progress import no_progress
+from raftdjango.ops.as_of import find_moment, now_ms, refuse_earlier_cluster
+from raftdjango.ops.audit_trail import note_backup
+from raftdjango.ops.backup import back_up, backup_order, check_not_diverged
+from raftdjango.ops.backup_storage import check_name_unused, find_private_storage, upload
+from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.history.reading import HistoryReader
+from raftdjango.ops.history.summary import summarize
+from raftdjango.ops.history.window import find_window
+from raftdjango.ops.missing_rows.plan import table_name
+from raftdjango.ops.replay import back_up_as_of, damage_met
+from raftdjango.ops.times import local_time
+from raftdjango.ops.verbs import backup_text as text
+from raftdjango.ops.verbs.formatting import format_size
+from raftdjango.ops.verbs.operation import (
+    NOT_WITH_ALL,
+    NOTHING_CHANGED,
+    Argument,
+    Button,
+    Operation,
+    Outcome,
+)
+from raftdjango.sql.schema import fold_case
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from raftdjango.ops.overview import Overview
+    from raftdjango.ops.verbs.operation import Offer
+
+STANDARD_OUTPUT = "-"
+DOWNLOAD_BYTES_MAX = 100 * 1024 * 1024
+"""The largest database to download. A larger one would run into the web server's timeout."""
+
+TIMES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00, "10 minutes ago", or a log index'
+AS_OF = Argument("--as-of", metavar="TIME", help=f'the moment in the archive: {TIMES}, or "latest"')
+ARCHIVE = Argument(
+    "--archive", metavar="PLACE", help="a folder or storage (default: the setting ARCHIVE)"
+)
+TIMELINE = Argument(
+    "--timeline",
+    default="",
+    metavar="NAME",
+    help="which cluster's history, if the archive has several",
+)
+STORAGE = Argument(
+    "--storage",
+    metavar="ALIAS",
+    help="the file is not on this machine, but in this storage of STORAGES",
+)
+_NEEDS = {
+    "archive": "as_of",
+    "timeline": "as_of",
+    "storage": "file",
+    "skip_conflicts": "missing_rows",
+    "trust_migrations": "missing_rows",
+}
+
+
+class FileOperation(Operation):
+    """An operation on a backup, which is a file or a moment of the archive."""
+
+    typed_ms: int | None = None
+    """What "10 minutes ago" counts from. With `--all` that is one time for all databases."""
+
+    def check_usage(self) -> None:
+        """Refuse options that do not go together."""
+        options = self.options
+        given = vars(options)
+        if options.as_of is not None and not options.as_of.strip():
+            raise WrongUsage("--as-of is empty. Name a time.")
+        if options.all and (
+            options.database
+            or options.file == STANDARD_OUTPUT
+            or options.timeline
+            or given.get("missing_rows")
+            or (options.as_of or "").replace(",", "").strip().isdecimal()
+        ):
+            raise WrongUsage(NOT_WITH_ALL)
+        for option, needed in _NEEDS.items():
+            if given.get(option) and not given.get(needed):
+                names = [f"--{each.replace('_', '-')}" for each in (option, needed)]
+                raise WrongUsage(
+                    f"{names[0]} needs {'the name of a file' if needed == 'file' else names[1]}."
+                )
+
+    def for_each(self, aliases: Iterable[str], folder: str | None) -> list[Self]:
+        """Return the parts of `--all`: this operation for each database and its file."""
+        typed_ms, parts = now_ms(), []
+        for alias in aliases:
+            file = folder and str(Path(folder) / f"{alias}.sqlite3")
+            parts.append(self.part(type(self), alias, database=alias, file=file))
+            parts[-1].typed_ms = typed_ms
+        return parts
+
+    def write_as_of(self, path: Path) -> int:
+        """Write the database of the moment `--as-of` to a file, and return its log index."""
+        alias, options = self.alias, self.options
+        archive = open_archive(group_of(alias), options.archive)
+        understood = find_moment(alias, archive, options.as_of, options.timeline, self.typed_ms)
+        if not (options.archive or options.timeline):
+            refuse_earlier_cluster(alias, archive, understood)
+        self.result["as_of"] = text.moment_json(understood)
+        self.dialog.say(text.format_moment(options.as_of, understood))
+        timeline, index = understood.moment.timeline, understood.moment.index
+        steps = map(self.dialog.step, ("Unpacking the base copy", "Replaying"))
+        back_up_as_of(timeline, index, path, *steps)
+        self.result["as_of"]["damage"] = damage = damage_met(timeline)
+        for why in damage:
+            self.dialog.say(f"{why} Other pieces have taken its place.")
+        return index
+
+
+class Backup(FileOperation):
+    verb = "backup"
+    help = "write the database to an ordinary SQLite file"
+    description = (
+        "Writes the database to an ordinary SQLite file, while the cluster runs. With --as-of it "
+        "needs only the archive."
+    )
+    arguments = (
+        Argument("file", help="where to; - for standard output"),
+        Argument(
+            "--all",
+            action="store_true",
+            help="all replicated databases, each as ALIAS.sqlite3 in the folder of that name",
+        ),
+        *(AS_OF, ARCHIVE, TIMELINE, STORAGE),
+    )
+    works_on_replica = True
+    after_interrupt = NOTHING_CHANGED
+    button = Button(
+        _("Download a backup"),
+        _(
+            "Your browser gets a checked copy of the database of the machine that serves this "
+            "page, as an ordinary SQLite file. It holds all data, including sessions and password "
+            "hashes. To put it back, run: manage.py raftctl restore FILE."
+        ),
+        position=90,
+        permission="backup_cluster",
+    )
+
+    def run(self) -> None:
+        self.check_usage()
+        if self.options.all:
+            self._back_up_all()
+            return
+        self._back_up()
+        if not self.dialog.is_stdout_taken:
+            self.dialog.report(self.result)
+        others = len(self.aliases) - 1
+        if others and self.options.verbosity >= 1:
+            self.dialog.warn(
+                f"This is the database {self.alias} alone, and the project replicates {others} "
+                "more. To back up all: manage.py raftctl backup FOLDER --all"
+            )
+
+    def _back_up_all(self) -> None:
+        """Back up each database that can be, and then fail if one could not."""
+        folder, failures = Path(self.options.file), []
+        if self.options.storage is None:
+            try:
+                folder.mkdir(mode=0o700, exist_ok=True)
+            except OSError as error:
+                raise CommandRefused(f"{folder} cannot be the backups' folder: {error}.") from error
+        for part in self.for_each(backup_order(), str(folder)):
+            try:
+                part._back_up()
+            except (CommandRefused, ArchiveError) as refusal:
+                failures.append(f"Database {part.alias} is not backed up: {refusal}")
+            else:
+                self.result[part.alias] = part.result
+        self.dialog.report(self.result)
+        if failures:
+            raise CommandRefused("\n".join(failures))
+
+    def _back_up(self) -> None:
+        """Write a backup to a local file, to a storage, or to standard output."""
+        alias, options, step = self.alias, self.options, self.dialog.step
+        file, storage = options.file, options.storage
+        to_stdout = self.dialog.is_stdout_taken = storage is None and file == STANDARD_OUTPUT
+        to_local_file = storage is None and not to_stdout
+        replaces = to_local_file and Path(file).exists()
+        target = find_private_storage(storage) if storage is not None else None
+        if target is not None:
+            check_name_unused(target, file)
+        elif to_stdout and sys.stdout.isatty():
+            raise CommandRefused(
+                "This would write the database to your terminal. Name a file, or add > FILE."
+            )
+        # SQLite can only write to a file, so other targets need a temporary one.
+        with nullcontext() if to_local_file else scratch() as folder:
+            path = Path(file) if folder is None else folder / database_path(alias).name
+            if options.as_of:
+                index = self.write_as_of(path)
+            else:
+                catch_up(alias)
+                check_not_diverged(alias, timeout_s=options.timeout)
+                index = back_up(database_path(alias), path, step("Copying"))
+            size = path.stat().st_size
+            if target is not None:
+                file = upload(target, file, path, step("Sending"), step("Checking"))
+            elif to_stdout:
+                with path.open("rb") as backup:
+                    shutil.copyfileobj(backup, sys.stdout.buffer)
+        if not options.as_of:  # The status shows when the present data were last saved.
+            where = "standard output" if to_stdout else file
+            note_backup(alias, index, f"{file} in the storage {storage}" if storage else where)
+        if not to_stdout:
+            self.result.update(file=file, index=index, bytes=size, replaced=replaces)
+            self.dialog.say(
+                f"{file}: the database as of index {index:,}, {format_size(size)}, checked."
+                + (" It has replaced the earlier file of that name." if replaces else "")
+            )
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        status = overview.status
+        may_be_wrong = overview.is_local and (status.get("differs") or status.get("damage"))
+        if not may_be_wrong and not _is_too_large_to_download(overview.alias):
+            yield cls.offer()
+
+    def run_in_admin(self) -> Outcome:
+        alias, database = self.alias, database_path(self.alias)
+        check_not_diverged(alias, timeout_s=self.options.timeout)
+        if _is_too_large_to_download(alias):
+            raise CommandRefused(
+                gettext(
+                    "The database is larger than %(size)s, too large to download here. Run on the "
+                    "machine: manage.py raftctl backup FILE."
+                )
+                % {"size": filesizeformat(DOWNLOAD_BYTES_MAX)}
+            )
+        with scratch() as folder:
+            index = back_up(database, folder / database.name, no_progress)
+            # The open file stays readable after its folder is deleted.
+            file = (folder / database.name).open("rb")
+        note_backup(alias, index, "a download", asked_by=self.options.asked_by)
+        name = f"{alias}-{index}.sqlite3"
+        return Outcome(gettext("The backup %(name)s was downloaded.") % {"name": name}, file, name)
+
+
+def _is_too_large_to_download(alias: str) -> bool:
+    try:
+        return database_path(alias).stat().st_size > DOWNLOAD_BYTES_MAX
+    except OSError:  # `back_up` says what is wrong.
+        return False
+
+
+def _positive(text: str) -> int:
+    if int(text) < 1:
+        raise ArgumentTypeError(f"{text} is less than 1")
+    return int(text)
+
+
+class History(Operation):
+    """Also says how to go back before the worst of the changes."""
+
+    verb = "history"
+    help = "list what was written around a time, from the archive"
+    description = (
+        "Lists the transactions of the last hour, or of five minutes before and after a time, "
+        "with the rows that they have changed. It needs only the archive."
+    )
+    arguments = (
+        Argument("around", nargs="?", metavar="TIME", help=TIMES),
+        Argument("--since", metavar="TIME", help="begin at this time"),
+        Argument("--until", metavar="TIME", help="end at this time"),
+        Argument(
+            "--table",
+            action="append",
+            default=[],
+            dest="tables",
+            metavar="TABLE",
+            help="only transactions that change this table or model; may be given several times",
+        ),
+        Argument(
+            "--limit",
+            type=_positive,
+            default=20,
+            metavar="LINES",
+            help="show so many, preferring those that delete or update the most (default: "
+            "%(default)s)",
+        ),
+        *(ARCHIVE, TIMELINE),
+    )
+    works_on_replica = True
+    after_interrupt = NOTHING_CHANGED
+
+    def run(self) -> None:
+        alias, options, dialog = self.alias, self.options, self.dialog
+        tables = {fold_case(table_name(name)): name for name in options.tables}
+        archive = open_archive(group_of(alias), options.archive)
+        times = {"around": options.around, "since": options.since, "until": options.until}
+        window = find_window(alias, archive, options.timeline, **times)
+        with scratch() as folder:
+            reader = HistoryReader(window.timeline, folder)
+            changes = reader.changes(window.after, window.last, dialog.step("Replaying"))
+            with closing(changes):
+                summary = summarize(
+                    (
+                        change
+                        for change in changes
+                        if window.since_ms <= change.time_ms <= window.until_ms
+                        and (not tables or tables.keys() & map(fold_case, change.tables))
+                    ),
+                    options.limit,
+                )
+        unknown = [name for table, name in tables.items() if table not in reader.parents]
+        if unknown and reader.parents:
+            raise CommandRefused(
+                f"The database had no table or model {unknown[0]} then. Write it like auth.User "
+                "or auth_user."
+            )
+        dialog.say(text.format_history(window, summary, reader.problems))
+        if len(self.aliases) > 1:
+            dialog.say(f"This is the database {alias} alone. Name another with --database.")
+        if summary.suspect is not None:
+            place = {"database": options.database, "archive": options.archive}
+            timeline = window.timeline.name if len(archive.names()) > 1 else ""
+            dialog.say(
+                text.format_advice(summary.suspect, reader.parents, **place, timeline=timeline)
+            )
+        self.result.update(
+            since=local_time(window.since_ms).isoformat(),
+            until=local_time(window.until_ms).isoformat(),
+            timeline=window.timeline.name,
+            transactions=summary.transactions,
+            changes=list(map(text.change_json, summary.changes)),
+            notes=window.notes,
+            problems=reader.problems,
+        )
+        dialog.report(self.result)
+
+
+@contextmanager
+def scratch() -> Iterator[Path]:
+    """Yield a private folder in `TMPDIR`."""
+    with TemporaryDirectory(prefix="raftctl-") as folder:
+        yield Path(folder)

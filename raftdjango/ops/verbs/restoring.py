@@ -1,0 +1,308 @@
+"""The operations that replace the cluster's data, or bring some of it back."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from django.db import connections
+
+from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.conf import database_path, group_of
+from raftdjango.exceptions import ReplicationError
+from raftdjango.ops.adopt_in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
+from raftdjango.ops.as_of import wait_for_archive
+from raftdjango.ops.audit_trail import note
+from raftdjango.ops.backup_storage import downloaded, find_storage
+from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.missing_rows.scratch import planned
+from raftdjango.ops.missing_rows.writing import RowWriter
+from raftdjango.ops.restore import begin_restore
+from raftdjango.ops.restore_preview import preview
+from raftdjango.ops.shard_files import check_keys, has_all_keys_of
+from raftdjango.ops.undo import FILES_KEPT, WayBack, keep_way_back
+from raftdjango.ops.verbs import backup_text as text
+from raftdjango.ops.verbs.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation, scratch
+from raftdjango.ops.verbs.operation import YES, Argument, Operation
+from raftdjango.shards.databases import KEYS_ALIAS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftdjango.ops.restore import PendingRestore
+
+REPLACES = (
+    "Replaces the database of all nodes by an ordinary SQLite file, while the cluster runs. "
+    "Shows first what that changes, and asks if data would be lost."
+)
+
+
+class Restore(FileOperation):
+    verb = "restore"
+    help = "put all nodes back to a backup or an earlier moment, or bring back deleted rows"
+    description = f"{REPLACES} With --as-of, the archive takes the place of the file."
+    arguments = (
+        Argument("file", nargs="?", help="a backup"),
+        Argument(
+            "--all",
+            action="store_true",
+            help="all replicated databases, from the folder that backup --all wrote or with --as-of",
+        ),
+        Argument(
+            "--missing-rows",
+            nargs="+",
+            default=[],
+            metavar="TABLE",
+            help="only bring back the rows that are gone from these tables or models, with their "
+            "children, and keep all later writes",
+        ),
+        Argument(
+            "--skip-conflicts",
+            action="store_true",
+            help="with --missing-rows: go on without the rows that cannot come back",
+        ),
+        Argument(
+            "--trust-migrations",
+            action="store_true",
+            help="with --missing-rows: the data migrations since then leave these tables alone, or "
+            "convert each row without regard to other rows",
+        ),
+        *(AS_OF, ARCHIVE, TIMELINE, STORAGE, YES),
+    )
+
+    def run(self) -> None:
+        options = self.options
+        if (options.file is None) == (options.as_of is None):
+            raise WrongUsage(
+                "Name either a backup or a moment: restore FILE, or restore --as-of TIME. Put a "
+                "file before --missing-rows."
+            )
+        self.check_usage()
+        if options.all:
+            self._restore_all()
+        else:
+            with begin_restore(self.alias, timeout_s=options.timeout) as restore:
+                if options.missing_rows:
+                    self._restore_rows()
+                else:
+                    self._restore_whole(restore)
+        self.dialog.report(self.result)
+
+    def _restore_whole(self, restore: PendingRestore) -> None:
+        if self._prepare(restore):
+            self.dialog.confirm(f"Replace the database of all nodes by that of {self._name()}?")
+        self._replace(restore, self._send(restore))
+
+    def _restore_all(self) -> None:
+        """Restore all databases. None is replaced before the members have the files of all."""
+        say = self.dialog.say
+        # The keys come first, so that no shard ever has rows whose key counts as new.
+        aliases = sorted(self.aliases, key=lambda alias: alias != KEYS_ALIAS)
+        restores, digests, has_rows = {}, {}, False
+        with ExitStack() as stack:
+            for part in self.for_each(aliases, self.options.file):
+                self.result[part.alias] = part.result = {"index": None}
+                with self._naming(part.alias):
+                    say(f"Database {part.alias}:")
+                    restore = begin_restore(part.alias, timeout_s=self.options.timeout)
+                    pending = restores[part] = stack.enter_context(restore)
+                    has_rows |= part._prepare(pending)
+                    if part.alias == KEYS_ALIAS and has_all_keys_of(pending.path):
+                        say("It stays as it is, since it has all keys of the backup.")
+                        del restores[part]
+                    elif part.alias == KEYS_ALIAS:
+                        check_keys(pending.path)
+                        say("It gets the keys of the backup.")
+            if has_rows:
+                self.dialog.confirm("Replace these databases on all nodes?")
+            # Sending checks the keys again, so it does that just before they are replaced.
+            for part, pending in reversed(restores.items()):
+                with self._naming(part.alias):
+                    digests[part] = part._send(pending)
+            for part, pending in restores.items():
+                with self._naming(part.alias):
+                    say(f"Database {part.alias}:")
+                    part._replace(pending, digests[part])
+
+    @contextmanager
+    def _naming(self, alias: str) -> Iterator[None]:
+        """Enclose a step of `restore --all` for one database, and name it in a refusal."""
+        try:
+            yield
+        except (CommandRefused, ArchiveError, ReplicationError) as error:
+            done = ", ".join(each for each, result in self.result.items() if result["index"])
+            so_far = f"Only these are restored: {done}." if done else "No other was restored."
+            raise CommandRefused(f"Database {alias}: {error}\n{so_far}") from error
+
+    @contextmanager
+    def _source(self) -> Iterator[Path]:
+        """Yield the backup that is to be restored."""
+        options = self.options
+        if options.as_of:
+            with scratch() as folder:
+                self.write_as_of(folder / "as-of.sqlite3")
+                yield folder / "as-of.sqlite3"
+        elif options.storage is not None:
+            fetching = self.dialog.step("Fetching the file")
+            with downloaded(find_storage(options.storage), options.file, fetching) as path:
+                yield path
+        else:
+            yield Path(options.file)
+
+    def _prepare(self, restore: PendingRestore) -> bool:
+        """Check the backup, and show what it changes. Return whether it replaces any rows."""
+        with self._source() as source:
+            restore.prepare(source, self.dialog.step("Checking the file"))
+        changes = preview(database_path(self.alias), restore.path)
+        self.result["tables"] = [each._asdict() for each in changes]
+        if not (self.options.all and self.alias == KEYS_ALIAS):  # It never loses a row.
+            self.dialog.say(text.format_preview(changes))
+        return any(change.before for change in changes)
+
+    def _name(self) -> str:
+        return self.options.file or f"log index {self.result['as_of']['index']}"
+
+    def _send(self, restore: PendingRestore) -> bytes:
+        """Send the prepared file to the members, and return its digest."""
+        steps = map(self.dialog.step, ("Reading the file", "Sending it to the members"))
+        digest, self.result["away"] = restore.send(*steps)
+        return digest
+
+    def _replace(self, restore: PendingRestore, digest: bytes) -> None:
+        # Keys are never taken back, so a command to undo their restore would be refused.
+        way_back = WayBack() if self.alias == KEYS_ALIAS else self._keep_way_back(restore.size)
+        index = self.result["index"] = restore.commit(digest)
+        for failure in self.result["away"]:
+            self.dialog.say(f"{failure}. It will take another member's copy.")
+        self.dialog.say(
+            f"The database of every node is now that of {self._name()}, from log index {index:,} "
+            "on. Transactions that were under way during the change raise TransactionConflict; the "
+            "application can run them again."
+        )
+        self._say_way_back(way_back, index)
+
+    def _restore_rows(self) -> None:
+        alias, options, say = self.alias, self.options, self.dialog.say
+        with (
+            self._source() as source,
+            scratch() as folder,
+            planned(
+                connections[alias],
+                source,
+                options.missing_rows,
+                folder,
+                confirm_migrations=self._confirm_migrations,
+                trust_migrations=options.trust_migrations,
+                progress=self.dialog.step("Comparing"),
+            ) as plan,
+        ):
+            tables = [each._asdict() for each in plan.tables]
+            self.result.update(
+                index=None, tables=tables, notes=plan.notes, conflicts=plan.conflicts
+            )
+            say(text.format_plan(plan))
+            if plan.conflicts and not options.skip_conflicts:
+                raise CommandRefused(
+                    f"Nothing was changed. {text.format_conflicts(plan)}\nChange or delete what is "
+                    "in their way, or add --skip-conflicts to bring back the others."
+                )
+            if plan.conflicts:
+                say(text.format_conflicts(plan))
+            if not any(each.restored for each in plan.tables):
+                say("There are no rows to bring back. Nothing was changed.")
+                return
+            self.dialog.confirm("Bring these rows back?")
+            way_back = self._keep_way_back(0)
+            written = RowWriter(alias, plan).write(self.dialog.step("Writing"))
+        self.result.update(written._asdict(), index=written.indexes[0])
+        names = ", ".join(each.name for each in plan.tables if each.restored)
+        note(alias, "restore", f"Missing rows of {names} were brought back: {written.rows:,}.")
+        relinked = f", and {written.relinked:,} linked again" if written.relinked else ""
+        say(
+            f"Rows brought back: {written.rows:,}{relinked}, from log index "
+            f"{written.indexes[0]:,} on. All later writes are kept."
+        )
+        if written.altered:
+            say(f"Triggers have changed the values of {written.altered:,} of these rows.")
+        self._say_way_back(way_back, written.indexes[0])
+
+    def _confirm_migrations(self, names: list[str]) -> None:
+        self.result["migrations"] = names
+        self.dialog.say(f"The cluster has had these migrations since: {', '.join(names)}.")
+        self.dialog.confirm("Run them on a copy of the earlier database, so that its rows fit?")
+
+    def _keep_way_back(self, size: int) -> WayBack:
+        try:
+            return keep_way_back(self.alias, size, self.dialog.step("Keeping the present database"))
+        except CommandRefused as refusal:
+            self.dialog.warn(f"This restore cannot be undone. {refusal}", is_error=True)
+            self.dialog.confirm("Go on all the same?")
+            return WayBack()
+
+    def _say_way_back(self, way_back: WayBack, index: int) -> None:
+        """Say how to undo the restore whose first entry is at `index`."""
+        alias, say = self.alias, self.dialog.say
+        command = partial(text.restore_command, database=self.options.database)
+        undo = None
+        if way_back.timeline is not None:
+            has_rivals, is_archived = True, False
+            with suppress(ArchiveError):  # The restore is done, whatever the archive does now.
+                is_archived = wait_for_archive(alias, way_back.timeline, index - 1)
+                has_rivals = len(open_archive(group_of(alias)).names()) > 1
+            undo = command("--as-of", index - 1, timeline=has_rivals and way_back.timeline.name)
+            if not is_archived:
+                say("The archive still lacks the last entries: see manage.py raftctl status.")
+        elif way_back.file is not None:
+            undo = command(way_back.file)
+            say(
+                f"The database as of index {way_back.file_index:,} is kept in {way_back.file}. "
+                f"Delete it when all is well. Only the last {FILES_KEPT} such files stay."
+            )
+        self.result["undo"] = undo
+        if undo:
+            say(f"To undo this restore, and all writes that follow it:\n    {undo}")
+
+
+class Adopt(Operation):
+    verb = "adopt"
+    help = "begin a cluster with the database of a Django project"
+    description = (
+        "Without a file: makes the ordinary database in DATABASES a replicated one, and keeps the "
+        f"original beside it. With a file: {REPLACES}"
+    )
+    arguments = (
+        Argument("file", nargs="?", help="its database (default: the one in DATABASES)"),
+        *(STORAGE, YES),
+    )
+
+    def run(self) -> None:
+        file, storage = self.options.file, self.options.storage
+        restore = self.part(Restore, self.alias)
+        restore.check_usage()
+        if file is None:
+            self._adopt_in_place(self.aliases)
+        elif storage is None and is_unadopted_own_file(self.alias, Path(file)):
+            self._adopt_in_place([self.alias])
+        else:
+            restore.run()
+        self.dialog.say(
+            "Next, run the migrations that this database lacks, on any machine: manage.py migrate."
+        )
+
+    def _adopt_in_place(self, aliases: list[str]) -> None:
+        dialog, done = self.dialog, []
+        for alias in filter(needs_adopting, aliases):
+            database, original, old_log = adopt_in_place(alias, dialog.step("Checking the file"))
+            done.append({"database": str(database), "original": str(original)})
+            dialog.say(f"{database} is adopted. The original is kept as {original}.")
+            if old_log is not None:
+                dialog.say(f"An earlier log is in {old_log}. Delete it when all is well.")
+        dialog.report({"adopted": done})
+        if not done:
+            files = ", ".join(str(database_path(alias)) for alias in aliases)
+            dialog.say(
+                f"There is nothing to adopt in {files}: it is empty, or adopted already. To bring "
+                "in another file, name it: manage.py raftctl adopt FILE."
+            )

@@ -71,6 +71,9 @@ class ConstraintConflict(TransactionConflict, IntegrityError):
 class ClusterUnavailable(ReplicationError):
     """No majority answered, or the write lock was not granted, in time. Nothing was written."""
 
+    _reason: tuple[str, bool] | None = None
+    """See `reason_of` in `client/interface.py`."""
+
 
 class CommitUncertain(ReplicationError):
     """The deadline passed after the write had left this machine. It may or may not be applied."""

@@ -339,7 +339,7 @@ def leads(using: str | None = None) -> bool:
         return False
     client.refresh(timeout_s=timeout_s)
     after = client.status(timeout_s=timeout_s)
-    return bool(after["leader"] == after["node"] and after["term"] == before["term"])
+    return after["leader"] == after["node"] and after["term"] == before["term"]
 
 
 def database_of_locks(using: str | None = None) -> str:

@@ -17,6 +17,8 @@ from raftdjango.ops.status import Unreachable, get_status
 if TYPE_CHECKING:
     from django.http import HttpRequest
 
+    from raftdjango.wire.status import Status
+
 STATUS_TIMEOUT_S = 0.5
 STATUS_FRESH_S = 0.5
 
@@ -42,10 +44,10 @@ class _Status:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._fetched_at = -STATUS_FRESH_S
-        self._status: dict[str, Any] = {}
+        self._status: Status = {}
         self._problem = ""
 
-    def get(self) -> tuple[dict[str, Any], str]:
+    def get(self) -> tuple[Status, str]:
         """Return the raftnode's status and an error message, either of which may be empty."""
         with self._lock:
             if time.monotonic() - self._fetched_at >= STATUS_FRESH_S:
@@ -53,7 +55,7 @@ class _Status:
                 self._fetched_at = time.monotonic()
             return self._status, self._problem
 
-    def _fetch(self) -> tuple[dict[str, Any], str]:
+    def _fetch(self) -> tuple[Status, str]:
         try:
             return get_status(DEFAULT_DB_ALIAS, timeout_s=STATUS_TIMEOUT_S), ""
         except Unreachable as error:

@@ -28,10 +28,17 @@ from raftdjango.ops.status import remarks
 from raftdjango.ops.verbs import OPERATIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
     from raftdjango.ops.overview import Overview
     from raftdjango.ops.verbs.operation import Offer
+    from raftdjango.wire.status import (
+        EventStatus,
+        HealthStatus,
+        MemberStatus,
+        ReplicasStatus,
+        Status,
+    )
 
     Question = tuple[str, Callable[[str], Any]]
 
@@ -117,32 +124,32 @@ def _database(overview: Overview, verbs: Collection[str]) -> dict[str, Any]:
         "place": "replica" in status and describe_place(status),
         "actions": _on("", actions),
         "last_backup": _last(status.get("last_backup"), now),
-        "archive": status.get("archive") and describe_archive(status["archive"]),
+        "archive": (archive := status.get("archive")) and describe_archive(archive),
         "last_comparison": _last(status.get("last_comparison"), now),
         "events": events[:EVENTS_SHOWN],
         "older_events": events[EVENTS_SHOWN:],
     }
 
 
-def _health(health: Mapping[str, Any], members: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return the summary and the problems that it does not name, each with its remedy."""
+def _health(health: HealthStatus, members: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the first problem as a headline, and the others, each with its remedy."""
     remedies = {
         member["id"]: [a for a in member["actions"] if a.button.remedy_for == member["state"]]
         for member in members
     }
-    problems = [
+    problems: list[dict[str, Any]] = [
         {**problem, "actions": remedies.pop(problem["member"], [])}
         for problem in health["problems"]
     ]
-    summary = health["summary"]
-    first = problems.pop(0) if problems and problems[0]["text"] in summary else {}
-    headline = summary.removesuffix(first.get("next_step", ""))
+    if not problems:
+        return {"state": health["state"], "headline": health["summary"], "problems": []}
+    first, *others = problems
     return {
         "state": health["state"],
-        "headline": headline,
-        "next_step": summary.removeprefix(headline),
-        "actions": first.get("actions"),
-        "problems": problems,
+        "headline": f"{health['state'].capitalize()}: {first['text']}",
+        "next_step": first["next_step"],
+        "actions": first["actions"],
+        "problems": others,
     }
 
 
@@ -155,9 +162,9 @@ def _notes(overview: Overview) -> list[str]:
 
 
 def _member(
-    row: Mapping[str, Any], status: Mapping[str, Any], actions: Sequence[Offer], now: datetime
+    row: MemberStatus, status: Status, actions: Sequence[Offer], now: datetime
 ) -> dict[str, Any]:
-    since = _moment(row.get("since"))
+    since, uptime_s = _moment(row.get("since")), row.get("uptime_s")
     return {
         **dict.fromkeys(("lag", "round_trip_ms", "database_bytes", "log_bytes", "free_bytes")),
         **row,
@@ -166,12 +173,12 @@ def _member(
         "is_here": row["id"] == get_settings().node_id,
         "since": since,
         "lasting": since and duration((now - since).total_seconds()),
-        "uptime": None if row.get("uptime_s") is None else duration(row["uptime_s"]),
+        "uptime": None if uptime_s is None else duration(uptime_s),
         "actions": _on(row["id"], actions),
     }
 
 
-def _replicas(replicas: Mapping[str, Any] | None) -> dict[str, Any] | None:
+def _replicas(replicas: ReplicasStatus | None) -> dict[str, Any] | None:
     """Return the tree of replicas as nested lists, or None if there are none."""
     if not replicas or not replicas["count"]:
         return None
@@ -201,7 +208,7 @@ def _mark_versions(members: Sequence[dict[str, Any]]) -> None:
         ]
 
 
-def _last(fact: Mapping[str, Any] | None, now: datetime) -> dict[str, Any] | None:
+def _last(fact: EventStatus | None, now: datetime) -> dict[str, Any] | None:
     if not fact or (time := _moment(fact["time"])) is None:
         return None
     return {**fact, "time": time, "age": duration((now - time).total_seconds())}

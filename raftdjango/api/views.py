@@ -328,7 +328,7 @@ class MetricsView(EndpointView):
     def get(self, request: Request) -> Response:
         """Respond in Prometheus' text format 0.0.4."""
         deprecated = request.query_params.get("deprecated") != "no"
-        text = metrics.exposition(self.status_by_group(), deprecated=deprecated)
+        text = metrics.exposition(self.status_by_group(), deprecated=deprecated)  # type: ignore[arg-type]
         if (certificate := self.server.certificate) is not None:
             self.server.on_loop(certificate.context)  # This reads a renewed certificate.
             text += metrics.of_certificate(certificate.validity().seconds_left())

@@ -5,16 +5,42 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 from raftdjango.entries.immutable import immutable
+from raftdjango.exceptions import ClusterUnavailable
 
 if TYPE_CHECKING:
     from raftdjango.entries import Verdict
     from raftdjango.wire.commit_token import CommitToken
+    from raftdjango.wire.status import Status
     from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
 
 INTERRUPTED = (
     "A signal handler used the database connection while that waited for the raftnode, so this "
     "call was refused. Set a flag in the handler, and write after it has returned."
 )
+NOTHING_WRITTEN = "Nothing was written: "
+"""The start of a message about a write that certainly failed. Raftnodes use the same words."""
+
+
+def not_reached(
+    reason: str,
+    *,
+    has_remedy: bool,
+    prefix: str = NOTHING_WRITTEN,
+    kind: type[ClusterUnavailable] = ClusterUnavailable,
+) -> ClusterUnavailable:
+    """Return the error for a request that no raftnode has answered."""
+    error = kind(prefix + reason)
+    error._reason = reason, has_remedy
+    return error
+
+
+def reason_of(error: Exception) -> tuple[str, bool]:
+    """Return why a request failed, in words that also fit one that was no write.
+
+    The second value is True if those words name the remedy, so that no general advice is needed.
+    """
+    known = error._reason if isinstance(error, ClusterUnavailable) else None
+    return known or (str(error), False)
 
 
 class LockedOut(Exception):
@@ -92,7 +118,7 @@ class NodeClient(Protocol):
     def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:
         """Find out whether a proposal from any node was applied: see `CommitUncertain.resolve`."""
 
-    def status(self, *, timeout_s: float, of_member: bool = False) -> dict[str, Any]:
+    def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """Return the node's status, as `raftctl status --json` prints it.
 
         With `of_member`, a replica returns that of the member to which it passes its writes.

@@ -20,7 +20,14 @@ from django.db import OperationalError
 
 from raftdjango import __version__
 from raftdjango.client import pool
-from raftdjango.client.interface import INTERRUPTED, LockedOut, Outcome
+from raftdjango.client.interface import (
+    INTERRUPTED,
+    NOTHING_WRITTEN,
+    LockedOut,
+    Outcome,
+    not_reached,
+    reason_of,
+)
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, not_served, other_user
 from raftdjango.client.starter import Starter
@@ -41,6 +48,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
+    from raftdjango.wire.status import Status
 
 PROTOCOL_VERSION = 1
 RECONNECT_S_MIN = 0.01
@@ -52,8 +60,6 @@ UNLOCK_S = 0.001
 STARTS_MAX = 3
 """How many raftnodes one request starts. Its own entry may be what ends them."""
 NOTES_MAX = 16
-NOTHING_WRITTEN = "Nothing was written: "
-"""The start of a message about a write that certainly failed. Raftnodes use the same words."""
 
 NEEDS_NO_START = frozenset({"get_status", "keep_lock", "unlock"})
 
@@ -62,6 +68,14 @@ Reason = worker_pb2.Refusal
 
 class UnknownOutcome(Exception):
     """A request timed out after a raftnode may have accepted it."""
+
+    def __init__(self, reason: str, *, has_remedy: bool = False) -> None:
+        super().__init__(reason)
+        self.has_remedy = has_remedy
+
+
+class NoRaftnode(ConnectionLost):
+    """No connection could be opened. The message says why, and what to do."""
 
 
 class NotRunning(ClusterUnavailable):
@@ -108,7 +122,7 @@ class SocketClient:
         self._level = 1
         self.transaction_bytes_max = settings.transaction_bytes_max
         if why := other_user(self._path, self._database):
-            raise ClusterUnavailable(f"{NOTHING_WRITTEN}{why}.")
+            raise not_reached(f"{why}.", has_remedy=True)
 
     def cluster_time_ms(self) -> int:
         """Return the cluster time from the node's last answer, plus the time since that answer."""
@@ -195,10 +209,10 @@ class SocketClient:
         """See `NodeClient.note`."""
         self._notes.append(note)
 
-    def status(self, *, timeout_s: float, of_member: bool = False) -> dict[str, Any]:
+    def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """See `NodeClient.status`."""
         request = worker_pb2.Request(get_status=worker_pb2.GetStatus(of_member=of_member))
-        status: dict[str, Any] = json.loads(self._ask_read(request, timeout_s).status.json)
+        status: Status = json.loads(self._ask_read(request, timeout_s).status.json)
         return status
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:
@@ -232,7 +246,8 @@ class SocketClient:
         try:
             return self._request(request, timeout_s)
         except UnknownOutcome as unknown:  # A request that writes nothing cannot be uncertain.
-            raise ClusterUnavailable(f"The raftnode did not answer: {unknown}") from unknown
+            why = f"The raftnode did not answer: {unknown}"
+            raise not_reached(why, has_remedy=unknown.has_remedy, prefix="") from unknown
 
     def _request(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
         """Send a request and return the answer, one request at a time.
@@ -271,7 +286,7 @@ class SocketClient:
         maybe_taken = False
         starts = 0
         while True:
-            sent = False
+            sent = has_remedy = False
             try:
                 stream = self._connected(deadline, maybe_taken=maybe_taken)
                 if request is None:
@@ -291,7 +306,7 @@ class SocketClient:
             except ConnectionLost as lost:
                 self._disconnect()
                 maybe_taken = maybe_taken or sent
-                why = str(lost)
+                why, has_remedy = str(lost), isinstance(lost, NoRaftnode)
             except LockedOut:
                 raise
             except BaseException:
@@ -308,7 +323,7 @@ class SocketClient:
                 break
             time.sleep(min(left, pause * (0.5 + random.random())))  # noqa: S311 - jitter
             pause = min(pause * 2, RECONNECT_S_MAX)
-        raise UnknownOutcome(why) if maybe_taken else ClusterUnavailable(f"{NOTHING_WRITTEN}{why}")
+        raise (UnknownOutcome if maybe_taken else not_reached)(why, has_remedy=has_remedy)
 
     def _start(
         self,
@@ -322,14 +337,14 @@ class SocketClient:
         # A new node has no locks to keep or release, and looking at a cluster must not start it.
         if request is not None and request.WhichOneof("body") in NEEDS_NO_START:
             if self._starter.is_idle():
-                raise NotRunning(f"{NOTHING_WRITTEN}{self._no_raftnode}")
+                raise not_reached(self._no_raftnode, has_remedy=True, kind=NotRunning)
             return 0.0
         began = time.monotonic()
         try:
             return time.monotonic() - began if self._starter.start() else 0.0
         except ClusterUnavailable as failure:
             if maybe_taken:
-                raise UnknownOutcome(str(failure).removeprefix(NOTHING_WRITTEN)) from failure
+                raise UnknownOutcome(reason_of(failure)[0]) from failure
             raise
 
     def _connected(self, deadline: float, *, maybe_taken: bool) -> Stream:
@@ -347,7 +362,7 @@ class SocketClient:
             missing = isinstance(lost.__cause__, FileNotFoundError)
             why = self._no_raftnode if missing else f"{self._no_raftnode} ({lost})"
             cause = never_answers(self._path, self._database) or not_served(self._path, self._alias)
-            raise ConnectionLost(cause or why) from lost
+            raise NoRaftnode(cause or why) from lost
         state = local_state(self._database)
         request = worker_pb2.Request()
         request.hello.version = PROTOCOL_VERSION
@@ -361,11 +376,8 @@ class SocketClient:
         if answer.level <= OLD_LEVEL_MAX:
             status = ask(worker_pb2.Request(get_status=worker_pb2.GetStatus())).status
             if "health" not in json.loads(status.json):
-                why = f"{OLD_NODE}."
-                raise (
-                    UnknownOutcome(why)
-                    if maybe_taken
-                    else ClusterUnavailable(NOTHING_WRITTEN + why)
+                raise (UnknownOutcome if maybe_taken else not_reached)(
+                    f"{OLD_NODE}.", has_remedy=True
                 )
         return stream
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.client.in_raftnode import waits_for_itself
+from raftdjango.client.interface import not_reached
 from raftdjango.client.local_database import not_adopted
 from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
 from raftdjango.client.on_demand_files import (
@@ -191,7 +192,7 @@ class Starter:
 
 
 def _not_started(why: str) -> ClusterUnavailable:
-    return ClusterUnavailable(f"Nothing was written: no raftnode could be started. {why}")
+    return not_reached(f"no raftnode could be started. {why}", has_remedy=True)
 
 
 def _python() -> str:

@@ -11,7 +11,7 @@ import threading
 import time
 from contextlib import contextmanager
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.db import connections
 
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from raftdjango.backends.sqlite3.replication import Replication
+    from raftdjango.wire.status import LongEntryStatus
 
 logger = logging.getLogger("raftdjango.migrations")
 
@@ -132,7 +133,7 @@ def _take(lock: MigrationLease, *, patient: bool) -> bool:
         return False  # A restarted raftnode takes no writes until it has applied the migration.
 
 
-def long_entry(replication: Replication) -> dict[str, Any] | None:
+def long_entry(replication: Replication) -> LongEntryStatus | None:
     """Return the status of the entry that this machine has long been applying, if there is one."""
     try:
         return replication.client.status(timeout_s=POLL_S).get("long_entry")

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
 from raftdjango.archive.timeline import local_time
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from raftdjango.wire.status import ArchiveStatus
 
 
-def describe_archive(archive: Mapping[str, Any]) -> str:
+def describe_archive(archive: ArchiveStatus) -> str:
     """Return one line for the key `archive` of a status."""
     oldest, complete = archive["oldest_time"], archive["complete_since"]
     if oldest is None:

@@ -7,7 +7,7 @@ import json
 import socket
 from concurrent.futures import as_completed
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from django.db import DatabaseError
 
@@ -28,7 +28,7 @@ from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
-    from raftdjango.wire.status import MemberStatus
+    from raftdjango.wire.status import HealthStatus, MemberStatus, Status
 
 TIMEOUT_S = 0.7
 """How long this machine's raftnode may take to answer, and after it the other members."""
@@ -39,7 +39,7 @@ class Overview(NamedTuple):
     """A status that always has `health` and `members`, and where it comes from."""
 
     alias: str
-    status: dict[str, Any]
+    status: Status
     source: str | None
     """The node that gave the status, or None if none has."""
     local_problem: str = ""
@@ -88,7 +88,7 @@ def get_overview(alias: str) -> Overview:
     if is_replica(get_settings().data_dir):  # Its workers reach members only through its raftnode.
         problem += " To see the cluster, ask a member."
         return Overview(alias, _without_node(alias, problem, MemberState.UNKNOWN), None, problem)
-    if (answer := ask_other_members(alias, "overview")) is not None:
+    if (answer := _status_of_any_other(alias)) is not None:
         return Overview(alias, answer, answer["node"], problem)
     has_others = _known_members(alias).keys() - {get_settings().node_id}
     why = f"{problem} No other member answers." if has_others else problem
@@ -114,11 +114,15 @@ def _has_ended(alias: str) -> bool:
     return False
 
 
-def status_of_others(alias: str) -> dict[str, Any] | None:
+def status_of_others(alias: str) -> Status | None:
     """Return another member's status, or None. This never starts a raftnode."""
     if starter_for(alias) or not _is_member(alias):
         return None
-    return ask_other_members(alias, "overview")
+    return _status_of_any_other(alias)
+
+
+def _status_of_any_other(alias: str) -> Status | None:
+    return cast("Status | None", ask_other_members(alias, "overview"))
 
 
 def ask_other_members(alias: str, endpoint: str) -> dict[str, Any] | None:
@@ -135,9 +139,9 @@ def ask_other_members(alias: str, endpoint: str) -> dict[str, Any] | None:
     return None
 
 
-def status_of_member(alias: str, name: str, address: str, *, timeout_s: float) -> dict[str, Any]:
+def status_of_member(alias: str, name: str, address: str, *, timeout_s: float) -> Status:
     """Ask another member's raftnode for its status, or raise `OSError`."""
-    return _ask_member(alias, name, address, "overview", timeout_s)
+    return cast("Status", _ask_member(alias, name, address, "overview", timeout_s))
 
 
 def _ask_member(
@@ -174,17 +178,19 @@ def _known_members(alias: str) -> dict[str, str]:
     return dict(get_settings().nodes)
 
 
-def _without_node(alias: str, why: str, state: MemberState) -> dict[str, Any]:
+def _without_node(alias: str, why: str, state: MemberState) -> Status:
     """Return the status of a cluster of which no member has answered, with all in this state."""
     unknown = dict.fromkeys(("role", "match_index", "lag", "last_contact_ms", "wanted", "voter"))
     members = [
-        {"id": name, "address": url, **unknown, **unreported(state)}
+        cast("MemberStatus", {"id": name, "address": url, **unknown, **unreported(state)})
         for name, url in sorted(_known_members(alias).items())
     ]
     return {
         "node": get_settings().node_id,
         "members": members,
         "expected": {},
-        "health": down(why),
-        **dict.fromkeys(("leader", "last_backup", "last_comparison")),
+        "health": cast("HealthStatus", down(why)),
+        "leader": None,
+        "last_backup": None,
+        "last_comparison": None,
     }

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from django.utils.translation import gettext, ngettext
 
 from raftdjango.node.status.condition import sentence
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from raftdjango.wire.status import ReplicasStatus, Status
 
 CLUSTER_KEYS = (
     *("health", "members", "expected", "replicas", "term", "leader"),
@@ -18,19 +18,20 @@ CLUSTER_KEYS = (
 """The keys of a member's status that are about the whole cluster."""
 
 
-def with_cluster(own: Mapping[str, Any], member: Mapping[str, Any]) -> dict[str, Any]:
+def with_cluster(own: Status, member: Status) -> Status:
     """Return a replica's status with what a member says of the cluster."""
-    return {**own, **{key: member.get(key) for key in CLUSTER_KEYS}, "reported_by": member["node"]}
+    cluster = cast("Status", {key: member.get(key) for key in CLUSTER_KEYS})
+    return {**own, **cluster, "reported_by": member["node"]}
 
 
-def replica_problem(status: Mapping[str, Any]) -> str:
+def replica_problem(status: Status) -> str:
     """Return why the replica that gave this status is not ready, unless `health` says that."""
     if "reported_by" not in status or status["ready"]:
         return ""
     return sentence(f"{status['node']} is not ready: {status['not_ready_reason']}")
 
 
-def describe_replicas(replicas: Mapping[str, Any]) -> str:
+def describe_replicas(replicas: ReplicasStatus) -> str:
     """Return how many replicas there are and how they are, in one or two sentences."""
     count, behind = replicas["count"], replicas["behind"]
     if behind:
@@ -49,7 +50,7 @@ def describe_replicas(replicas: Mapping[str, Any]) -> str:
     return text % {"count": count, "behind": behind, "listed": listed}
 
 
-def describe_place(status: Mapping[str, Any]) -> str:
+def describe_place(status: Status) -> str:
     """Return where in the tree the replica is that gave this status, and how it is."""
     place = status["replica"]
     words = {**place, "node": status["node"], "path": " > ".join(place["path"])}

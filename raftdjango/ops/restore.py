@@ -93,7 +93,7 @@ class PendingRestore:
         digest = _sync_and_digest(self.path, on_read)
         status = wait_until_open(self._alias, timeout_s=self._timeout_s)
         members = [
-            Recipient(row["id"], row["address"], row["voter"])
+            Recipient(row["id"], row["address"], bool(row["voter"]))
             for row in status["members"]
             if row["wanted"] != "leaving"
         ]

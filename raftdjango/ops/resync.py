@@ -44,7 +44,7 @@ def resync(alias: str, node: str, *, timeout_s: float, copy_timeout_s: float) ->
             continue  # The raftnode is being restarted.
         if status["ready"]:
             if status.get("from_copy", True):
-                return int(status["applied_index"])
+                return status["applied_index"]
             _request(alias, node, address)  # The raftnode was restarted and has forgotten it.
         reason = status["not_ready_reason"]
     raise CommandRefused(
@@ -67,7 +67,7 @@ def _address(alias: str, node: str, timeout_s: float) -> str:
             gettext("Node %(name)s is no member; members are: %(names)s.")
             % {"name": node, "names": ", ".join(sorted(addresses))}
         )
-    return str(addresses[node])
+    return addresses[node]
 
 
 def _request(alias: str, node: str, address: str) -> None:

@@ -4,25 +4,23 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext, ngettext
 
+from raftdjango.client.interface import reason_of
 from raftdjango.client.socket import NotRunning
 from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
-from raftdjango.files.permissions import RUN_AS_ONE
-from raftdjango.files.unix import NEEDS_UNIX
 from raftdjango.node.data_dir import why_it_ended
 from raftdjango.node.members.versions import mixed_releases
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.replicas import replica_problem, with_cluster
-from raftdjango.wire.old_releases import UPGRADE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
     from raftdjango.client.interface import NodeClient
     from raftdjango.wire.status import Status
@@ -37,7 +35,7 @@ class Unreachable(Exception):
     """This machine's raftnode gave no status. The message says what to do."""
 
 
-def get_status(alias: str, *, timeout_s: float, may_start: bool = False) -> dict[str, Any]:
+def get_status(alias: str, *, timeout_s: float, may_start: bool = False) -> Status:
     """Return the status of this machine's raftnode, or raise `Unreachable`.
 
     With `may_start`, a project without `NODES` gets a raftnode, which stays while this process uses
@@ -54,7 +52,7 @@ def get_status(alias: str, *, timeout_s: float, may_start: bool = False) -> dict
         raise Unreachable(_why_unreachable(error)) from error
 
 
-def _ask(client: NodeClient, timeout_s: float) -> dict[str, Any]:
+def _ask(client: NodeClient, timeout_s: float) -> Status:
     status = client.status(timeout_s=timeout_s)
     if "replica" in status:
         with suppress(ReplicationError):
@@ -78,10 +76,10 @@ def _why_unreachable(error: Exception) -> str:
     if why := why_it_ended(get_settings().data_dir):
         text = gettext("The raftnode of this machine had to end: %(why)s") % {"why": why}
         return text if START_COMMAND in why else f"{text} {start}"
-    # The client words its errors for a write, and this request was none.
-    reason = str(error).removeprefix("Nothing was written: ").rstrip(".")
-    text = gettext("The raftnode of this machine gives no status: %(reason)s.") % {"reason": reason}
-    if not any(remedy in reason for remedy in (START_COMMAND, RUN_AS_ONE, NEEDS_UNIX, UPGRADE)):
+    reason, has_remedy = reason_of(error)
+    text = gettext("The raftnode of this machine gives no status: %(reason)s.")
+    text %= {"reason": reason.rstrip(".")}
+    if not has_remedy:
         text += " " + gettext("Is it running?") + " " + start
     return text
 
@@ -112,7 +110,7 @@ def wait_until_open(alias: str, *, timeout_s: float) -> Status:
     raise Unreachable(status["health"]["summary"])
 
 
-def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> dict[str, Any]:
+def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> Status:
     """Return the status once there is a leader and the cluster works at `level` or higher.
 
     A new cluster takes a few seconds to raise its level. After `timeout_s`, raise `CommandRefused`.
@@ -155,7 +153,7 @@ def role_name(role: str | None) -> str:
     return (role or "").replace("_", "-")
 
 
-def remarks(status: Mapping[str, Any]) -> list[str]:
+def remarks(status: Status) -> list[str]:
     """Return what an operator should know of a node, although it is no problem of the health."""
     node, found = status.get("node"), []
     if problem := replica_problem(status):

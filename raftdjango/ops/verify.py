@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Compare
@@ -21,6 +21,7 @@ from raftdjango.ops.status import wait_for_leader, wait_until_open
 
 if TYPE_CHECKING:
     from raftdjango.node.database.comparing import Digests
+    from raftdjango.wire.status import MemberStatus
 
 
 class MemberComparison(NamedTuple):
@@ -47,7 +48,7 @@ def compare_members(alias: str, *, timeout_s: float) -> tuple[int, list[MemberCo
     status = wait_until_open(alias, timeout_s=timeout_s)
     lines = CopyClients(get_settings(), group_of(alias))
 
-    def ask(member: dict[str, Any]) -> Digests | str:
+    def ask(member: MemberStatus) -> Digests | str:
         try:
             with closing(lines.to(member["id"], [member["address"]])) as line:
                 return ask_digests(line, index, time.sleep)

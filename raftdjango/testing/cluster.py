@@ -12,7 +12,7 @@ import threading
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -44,6 +44,7 @@ from raftdjango.wire.status import MemberState
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.wire.commit_token import CommitToken
+    from raftdjango.wire.status import HealthStatus, MemberStatus, Status
     from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
 
 TRANSACTION_BYTES_MAX = 64 * 1024 * 1024
@@ -236,11 +237,20 @@ class InProcessClient:
         verdict, _ = local_outcome(Path(self.cluster.path), uncertain.proposal_id)
         return verdict is not None and verdict.kind is VerdictKind.APPLIED
 
-    def status(self, *, timeout_s: float, of_member: bool = False) -> dict[str, Any]:
+    def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """Return the status of a cluster whose only member is its leader."""
         index = self.refresh(timeout_s=timeout_s)
-        member = {"id": "test", "address": "", "role": "leader", "match_index": index, "lag": 0}
-        status = {
+        member: MemberStatus = {
+            **cast("MemberStatus", unreported(MemberState.UP)),
+            "id": "test",
+            "address": "",
+            "role": "leader",
+            "match_index": index,
+            "lag": 0,
+            "last_contact_ms": 0,
+            "heard_ms": 0,
+        }
+        status: Status = {
             "node": "test",
             "cluster_id": None,
             "role": "leader",
@@ -248,13 +258,11 @@ class InProcessClient:
             "leader": "test",
             "commit_index": index,
             "applied_index": index,
-            "members": [
-                unreported(MemberState.UP) | member | {"last_contact_ms": 0, "heard_ms": 0}
-            ],
+            "members": [member],
             "last_backup": None,
             "last_comparison": None,
         }
-        return status | {"health": summarize(status)}
+        return status | {"health": cast("HealthStatus", summarize(status))}
 
     def close(self) -> None:
         """End the locks that were taken through this client."""

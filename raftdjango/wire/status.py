@@ -7,7 +7,10 @@ member whose database is closed.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, TypedDict
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 
 class MemberState(StrEnum):
@@ -108,12 +111,67 @@ class EventStatus(TypedDict):
     text: str
 
 
+class TreeRow(TypedDict):
+    """A replica, or at depth 0 a member that has replicas beneath it."""
+
+    id: str
+    address: str
+    source: str | None
+    depth: int
+    lag: int
+    problem: str
+    replicas: int
+    unlisted: int
+
+
+class ReplicasStatus(TypedDict):
+    count: int
+    behind: int
+    lag_max: int
+    tree: list[TreeRow]
+
+
+class ReplicaStatus(TypedDict):
+    """The place in the tree of the replica that gives the status."""
+
+    source: str | None
+    source_address: str | None
+    path: list[str]
+    lag: int | None
+    problem: str
+    replicas: int
+    last_failure: str
+
+
+class LocksStatus(TypedDict):
+    holder: str | None
+    waiting: int
+    held: int
+    granted: int
+    timed_out: int
+    rows: int
+    longest_s: float
+
+
+class Histogram(TypedDict):
+    bounds: Sequence[float]
+    counts: list[int]
+    sum: float
+
+
+class CountsStatus(TypedDict):
+    commit_s: Histogram
+    lock_wait_s: Histogram
+    events: dict[str, int]
+    elections: int
+
+
 class Status(TypedDict, total=False):
     """The status of one database on one node, or the piece of it that one part knows."""
 
     node: str
     group: str
-    cluster_id: str
+    cluster_id: str | None
     role: str | None
     term: int | None
     leader: str | None
@@ -144,8 +202,8 @@ class Status(TypedDict, total=False):
     expected: dict[str, str]
     peer_faults: dict[str, str]
     unreached: list[str]
-    replicas: dict[str, Any]
-    replica: dict[str, Any]
+    replicas: ReplicasStatus
+    replica: ReplicaStatus
     reported_by: str
     # The log:
     log_bytes: int
@@ -164,5 +222,5 @@ class Status(TypedDict, total=False):
     archive: ArchiveStatus | None
     # Figures for the metrics:
     queues: dict[str, int]
-    turns: dict[str, Any]
-    counts: dict[str, Any]
+    turns: LocksStatus
+    counts: CountsStatus

@@ -31,6 +31,8 @@ from raftdjango.write_lock.rows import RowLocks, RowsResult
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from raftdjango.wire.status import LocksStatus
+
 SILENCE_S = 1.0
 """How long locks last without a confirmation, unless the election timeout is longer.
 
@@ -132,7 +134,7 @@ class LockKeeper:
             + len(self._deferred)
         )
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> LocksStatus:
         """Return the state of the locks, as `raftctl status --json` shows it."""
         since = [a.rows_at for token, a in self._requesters.items() if self.rows.has_any(token)]
         since += [] if self.holder is None else [self._granted_at]

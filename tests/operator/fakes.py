@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.client.interface import not_reached
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
 from raftdjango.node.status.reports import unreported
-from raftdjango.node.status.summary import summarize
+from raftdjango.node.status.summary import down, summarize
 from raftdjango.ops import status as status_module
 from raftdjango.wire.status import MemberState
 
@@ -64,6 +64,19 @@ FOLLOWER_STATUS: dict[str, Any] = {
         for row in LEADER_STATUS["members"]
     ],
 }
+CLOSED_STATUS: dict[str, Any] = {
+    "node": "n1",
+    "cluster_id": "5f0c7d1e9a",
+    **dict.fromkeys(("role", "term", "leader", "commit_index", "last_index")),
+    "level": 8,
+    "applied_index": 123450,
+    "members": [],
+    "expected": {},
+    "ready": False,
+    "not_ready_reason": "it reopens its database",
+    "health": down("n1 is not ready: it reopens its database"),
+}
+"""What a member says while its database is closed."""
 
 
 def with_health(status: dict[str, Any]) -> dict[str, Any]:
@@ -99,7 +112,7 @@ class FakeClient:
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:
         if self._status is None:
-            raise ClusterUnavailable("Nothing was written: no raftnode answers at /x/node.sock")
+            raise not_reached("no raftnode answers at /x/node.sock", has_remedy=False)
         return with_health(self._status)
 
 

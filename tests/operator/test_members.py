@@ -12,7 +12,13 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole
 from raftdjango.ops.verbs import members
-from tests.operator.fakes import LEADER_STATUS, FakeClient, raftnode_says, with_health
+from tests.operator.fakes import (
+    CLOSED_STATUS,
+    LEADER_STATUS,
+    FakeClient,
+    raftnode_says,
+    with_health,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 
@@ -77,6 +83,25 @@ def test_a_machine_that_has_just_ended_is_replaced_once_it_is_missed(proposed: l
     with mock.patch.object(FakeClient, "status", side_effect=map(with_health, statuses)):
         raftctl(cluster(), "replace", "n3")
     assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
+
+
+def test_a_closed_database_proves_nothing_about_the_members(
+    proposed: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(members, "polling", lambda seconds: range(2))
+
+    def closing(status: dict[str, Any]) -> Any:
+        statuses = map(with_health, [status, CLOSED_STATUS, status])
+        return mock.patch.object(FakeClient, "status", side_effect=statuses)
+
+    with closing(cluster()):
+        assert "n2 is in step" in refusal(cluster(), "replace", "n2")
+    assert proposed == []
+    with closing(cluster()):
+        assert raftctl(cluster(), "remove", "n2") == "Node n2 is being removed."
+    with closing(cluster(n2={"voter": False})):
+        assert "as soon as it has caught up" in raftctl(cluster(), "promote", "n2")
+    assert "it reopens its database" in refusal(CLOSED_STATUS, "remove", "n2", "--timeout", "0.1")
 
 
 def test_a_member_goes_by_its_name_whatever_the_consensus_calls_it(proposed: list[Any]) -> None:

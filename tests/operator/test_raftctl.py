@@ -17,13 +17,21 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
+from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
 from raftdjango.management.commands.raftctl import Command
 from raftdjango.node.data_dir import DataDirLock
-from raftdjango.ops import overview
+from raftdjango.ops import overview, reject, verify
 from raftdjango.ops.status import ago
 from raftdjango.ops.verbs.formatting import format_table
-from tests.operator.fakes import FOLLOWER_STATUS, LEADER_STATUS, raftnode_says, with_health
+from tests.operator.fakes import (
+    CLOSED_STATUS,
+    FOLLOWER_STATUS,
+    LEADER_STATUS,
+    FakeClient,
+    raftnode_says,
+    with_health,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 
@@ -160,6 +168,50 @@ def test_a_raftnode_that_had_to_end_left_the_reason(tmp_path: Path) -> None:
             raftctl("status", "--timeout", "0.1")
     assert "had to end" not in str(caught.value)
     lock.release()
+
+
+def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
+    def complaint() -> str:
+        client = SocketClient("default", database=tmp_path / "db")
+        with mock.patch("raftdjango.ops.status.node_client", return_value=client):
+            with pytest.raises(CommandError, match="gives no status") as caught:
+                raftctl("status", "--timeout", "0.1")
+        assert "Nothing was written" not in str(caught.value)
+        return str(caught.value)
+
+    with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as hanging:
+        settings = {"DATA_DIR": folder, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+        with override_settings(RAFTDJANGO=settings):
+            assert complaint().endswith("node.sock; start it with: manage.py raftnode.")
+            path = get_settings().socket_path("default")
+            path.parent.mkdir()
+            hanging.bind(str(path))
+            hanging.listen()
+            assert complaint().endswith("time. Is it running? Start it with: manage.py raftnode.")
+
+
+def test_the_members_are_shown_once_the_database_is_open() -> None:
+    statuses = [CLOSED_STATUS, with_health(LEADER_STATUS)]
+    with raftnode_says(None), mock.patch.object(FakeClient, "status", side_effect=statuses):
+        assert "n3" in raftctl("members", "--timeout", "600")
+
+
+def test_a_comparison_of_no_members_is_no_success() -> None:
+    with raftnode_says(CLOSED_STATUS), mock.patch.object(verify, "begin_verify", return_value=9):
+        with pytest.raises(CommandError, match="it reopens its database"):
+            raftctl("verify", "--timeout", "0.1")
+
+
+def test_a_rejection_is_awaited_while_the_database_is_closed() -> None:
+    entry = {"index": 9, "tables": [], "error": "", "restarted": [], "members": {"n1": "failed"}}
+    stuck = with_health(LEADER_STATUS) | {"level": 8, "stuck_entry": entry}
+    statuses = [stuck, CLOSED_STATUS, stuck | {"rejected_entries": [9]}]
+    with (
+        raftnode_says(None),
+        mock.patch.object(FakeClient, "status", side_effect=statuses),
+        mock.patch.multiple(reject, CopyClients=mock.DEFAULT, note=mock.DEFAULT),
+    ):
+        assert "Entry 9 is rejected" in raftctl("reject", "--yes")
 
 
 def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:

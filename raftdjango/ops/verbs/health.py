@@ -83,5 +83,6 @@ class ShowMembers(Operation):
 
     def run(self) -> None:
         status = wait_until_open(self.alias, timeout_s=self.options.timeout)
-        self.dialog.report({"members": status["members"], "expected": status["expected"]}, indent=2)
+        expected = status.get("expected", {})
+        self.dialog.report({"members": status["members"], "expected": expected}, indent=2)
         self.dialog.say(format_members(status))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftdjango.conf import group_of
 from raftdjango.ops.archive_status import describe_archive
@@ -12,24 +12,29 @@ from raftdjango.ops.verbs.formatting import UNKNOWN, format_number, format_size,
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from django.core.management.color import Style
+
+    from raftdjango.wire.status import HealthStatus, Status
 
 
 STATES = {"up": "in step", "not-ready": "not ready", "unknown": "not heard"}
 """The words for those states of members that are not shown by their names."""
 
 
-def format_health(health: Mapping[str, Any], style: Style) -> str:
+def format_health(health: HealthStatus, style: Style) -> str:
     """Return the sentence about the cluster's health, and a line for each further problem."""
-    paint = {Health.HEALTHY: style.SUCCESS, Health.DEGRADED: style.WARNING}
+    paint: dict[str, Callable[[str], str]] = {
+        Health.HEALTHY: style.SUCCESS,
+        Health.DEGRADED: style.WARNING,
+    }
     others = [f"{each['text']} {each['next_step']}".rstrip() for each in health["problems"][1:]]
     first = paint.get(health["state"], style.ERROR)(health["summary"])
     return "\n".join([first, *map(style.WARNING, others)])
 
 
-def format_status(alias: str, status: Mapping[str, Any], style: Style) -> str:
+def format_status(alias: str, status: Status, style: Style) -> str:
     """Return the text of `raftctl status`: the health, this node, the members and the replicas."""
     place = [f"this replica: {describe_place(status)}"] if "replica" in status else []
     if not status["members"]:  # The raftnode cannot open the group, or reaches no member.
@@ -60,9 +65,9 @@ def format_status(alias: str, status: Mapping[str, Any], style: Style) -> str:
     return "\n".join(lines)
 
 
-def format_databases(statuses: Mapping[str, Mapping[str, Any]], style: Style) -> str:
+def format_databases(statuses: Mapping[str, Status], style: Style) -> str:
     """Return each different sentence about health, the worst first, and a table of the databases."""
-    ranks = list(Health)
+    ranks: list[str] = list(Health)
     sentences: dict[str, list[str]] = {}
     for alias in sorted(statuses, key=lambda each: -ranks.index(statuses[each]["health"]["state"])):
         sentences.setdefault(format_health(statuses[alias]["health"], style), []).append(alias)
@@ -75,7 +80,7 @@ def format_databases(statuses: Mapping[str, Mapping[str, Any]], style: Style) ->
     rows = [
         [
             alias,
-            str(status["health"]["state"]),
+            status["health"]["state"],
             status.get("leader") or UNKNOWN,
             format_number(status.get("applied_index")),
         ]
@@ -86,7 +91,7 @@ def format_databases(statuses: Mapping[str, Mapping[str, Any]], style: Style) ->
     return "\n".join([*lines, "", table, "", hint])
 
 
-def format_members(status: Mapping[str, Any]) -> str:
+def format_members(status: Status) -> str:
     """Return the table of members, and of the machines that may join."""
     headings = ["", "node", "address", "role", "match", "lag", "last contact", "health"]
     rows = [
@@ -109,7 +114,7 @@ def format_members(status: Mapping[str, Any]) -> str:
     return format_table(headings, rows, right={"match", "lag"})
 
 
-def format_tree(status: Mapping[str, Any]) -> str:
+def format_tree(status: Status) -> str:
     """Return the table of replicas, each indented beneath the node that it follows."""
     headings = ["", "node", "address", "beneath", "lag", "health"]
     rows = [

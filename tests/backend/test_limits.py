@@ -7,8 +7,7 @@ import itertools
 import json
 import signal
 import tempfile
-import tracemalloc
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 from django.core.management import call_command
@@ -26,6 +25,7 @@ from tests.backend.blind_support import committed
 from tests.backend.block_support import INSERT, create, meanwhile, names
 from tests.backend.helpers import raw
 from tests.backend.models import Account, Booking, Reading, Tag
+from tests.memory import allocating_less_than
 
 pytestmark = committed
 
@@ -71,16 +71,6 @@ def select(sql):
 
 def journal_bytes():
     return select("PRAGMA temp.page_count")[0][0] * select("PRAGMA temp.page_size")[0][0]
-
-
-@contextmanager
-def allocating_less_than(size):
-    tracemalloc.start()
-    try:
-        yield
-        assert tracemalloc.get_traced_memory()[1] < size
-    finally:
-        tracemalloc.stop()
 
 
 @pytest.mark.parametrize("block", [transaction.atomic, suppress])

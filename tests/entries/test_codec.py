@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import tracemalloc
 from dataclasses import replace
 
 import pytest
@@ -43,6 +42,7 @@ from raftdjango.entries import (
 )
 from raftdjango.entries import entry_pb2 as pb
 from raftdjango.entries import operations as module
+from tests.memory import allocating_less_than
 
 values = st.one_of(
     st.none(),
@@ -236,9 +236,5 @@ def test_a_few_bytes_cannot_reserve_much_memory(kind):
     message.write_set.tables.add(name="t", columns=["a", "b"], key=[0])
     message.write_set.operations.add(**{name: value or bomb for name, value in kind.items()})
     data = message.SerializeToString()
-    tracemalloc.start()
-    with pytest.raises(MalformedCommand):
+    with allocating_less_than(1_000_000), pytest.raises(MalformedCommand):
         decode_command(data)
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert peak < 1_000_000

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from contextlib import suppress
 from dataclasses import replace
 
@@ -26,6 +25,7 @@ from raftdjango.entries import (
     encode_command,
     packed,
 )
+from tests.memory import allocating_less_than
 
 A, B = Table("a", ("id", "text"), (0,)), Table("b", ("id",), (0,))
 MIXED = (
@@ -76,11 +76,7 @@ def test_many_short_rows_are_decoded_in_little_memory(monkeypatch, tables):
     monkeypatch.setattr(packed, "OBJECTS_MAX", 1000)
     rows = tuple(Insert(tables[n % len(tables)], (n, None)) for n in range(70_000, 110_000))
     data = encode_command(Command(b"id", 7, WriteSet(3, rows)), level=7)
-    tracemalloc.start()
-    try:
+    # As objects, the rows would take 6 MB.
+    with allocating_less_than(2_000_000):
         operations = decode_command(data).body.operations
         assert all(one == other for one, other in zip(operations, rows, strict=True))
-        # As objects, the rows would take 6 MB.
-        assert tracemalloc.get_traced_memory()[1] < 2_000_000
-    finally:
-        tracemalloc.stop()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import shutil
 import stat
-import tracemalloc
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import Any
@@ -23,6 +22,7 @@ from raftdjango.ops.backup_storage import (
     upload,
 )
 from raftdjango.ops.errors import CommandRefused
+from tests.memory import allocating_less_than
 
 CONTENT = bytes(range(256)) * 10_000
 
@@ -209,11 +209,7 @@ def test_a_failed_upload_spares_the_backup_of_another_machine(
 def test_memory_does_not_grow_with_the_file(settings: Any, folder: Path) -> None:
     add_storage(settings, "new", bucket_name=folder)
     (folder / "file").write_bytes(CONTENT * 10)
-    tracemalloc.start()
-    try:
+    with allocating_less_than(3 * len(CONTENT)):
         upload(find_storage("new"), "a", folder / "file", quiet, quiet)
         with downloaded(find_storage("new"), "a", quiet):
-            _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < 3 * len(CONTENT)
+            pass

@@ -1,0 +1,29 @@
+"""Bound the memory that a piece of code takes."""
+
+import sys
+import tracemalloc
+from contextlib import contextmanager
+
+# Protobuf imports this on first use, and to compile it takes 15 MB.
+import google.protobuf.descriptor_pb2  # noqa: F401
+
+# CPython keeps its interned strings in one dictionary, and builds that anew whenever enough of
+# them have come and gone. That takes megabytes, at any line of any test.
+# These are the sizes that such a dictionary can have.
+SIZES_OF_INTERNED_STRINGS = {32 + 4 * 2**n + 16 * (2 ** (n + 1) // 3) for n in range(16, 25)}
+
+
+@contextmanager
+def allocating_less_than(size):
+    """Assert that the block never holds `size` bytes more than were held before it."""
+    modules = set(sys.modules)
+    tracemalloc.start()
+    try:
+        yield
+        _, peak = tracemalloc.get_traced_memory()
+        if peak >= size:
+            kept = {trace.size for trace in tracemalloc.take_snapshot().traces}
+            peak -= max(kept & SIZES_OF_INTERNED_STRINGS, default=0)
+    finally:
+        tracemalloc.stop()
+    assert peak < size, f"{peak} bytes; first imported: {sorted(sys.modules.keys() - modules)}"

@@ -7,7 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from hmac import compare_digest
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from rest_framework.authentication import (
     BaseAuthentication,
@@ -17,15 +17,21 @@ from rest_framework.authentication import (
 from rest_framework.exceptions import AuthenticationFailed, Throttled
 
 from raftdjango.api.errors import RequestRefused, unknown_group
-from raftdjango.node.link.http.served import REQUEST_KEY
+from raftdjango.node.link.http.server import REQUEST_KEY
 from raftdjango.node.link.signing import SCHEME, SignatureRefused
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
     from rest_framework.request import Request
 
-    from raftdjango.node.link.http.served import ServedGroup, ServedSource, Server, Signing
+    from raftdjango.node.group import Group
+    from raftdjango.node.link.http.server import HttpServer
     from raftdjango.node.link.signing import Envelope
+    from raftdjango.node.link.transport import Transport
+    from raftdjango.node.member import RaftNode
+    from raftdjango.node.replica.life import Replica
+    from raftdjango.node.replica.node import ReplicaNode
+    from raftdjango.node.replica.source import Source
 
 SIGNED = f"{SCHEME} "
 
@@ -49,34 +55,38 @@ class Monitor:
     is_authenticated = True
 
 
-def find_group(request: HttpRequest, name: str) -> ServedGroup:
-    """Return the named group of the node that serves the request, or raise a 404 or 503 error."""
-    node = request.META[REQUEST_KEY].node
-    if (group := node.groups.get(name)) is not None:
-        return group  # type: ignore[no-any-return]
-    if (standby := node.standbys.get(name)) is not None:
+def node_of(request: HttpRequest) -> RaftNode | ReplicaNode:
+    """Return the node that serves a request."""
+    return request.META[REQUEST_KEY].node  # type: ignore[no-any-return]
+
+
+def find_served(request: HttpRequest, name: str) -> Group | Replica:
+    """Return the named group of a member or a replica, or raise a 404 or 503 error."""
+    groups = node_of(request).groups
+    if (found := groups.get(name)) is None:
+        raise unknown_group(name, list(groups))
+    if (served := found.served) is None:
         # Only what is wrong: what it waits for would quote this answer of other damaged nodes.
-        detail = f"It is being healed, since {standby.repair.need.why}."
+        detail = f"It is being healed, since {found.why_closed}."
         raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
-    if node.why_starting():
-        raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "starting", "It is joining a cluster.")
-    if name in node.replicas:
+    return served
+
+
+def find_group(request: HttpRequest, name: str) -> Group:
+    """Do what `find_served` does, for a question that only members answer."""
+    served, node = find_served(request, name), node_of(request)
+    if node.kind == "replica":
         detail = f"{node.settings.node_id} is a replica, and only members answer this."
         raise RequestRefused(HTTPStatus.CONFLICT, "replica", detail)
-    raise unknown_group(name, [*node.groups, *node.replicas])
+    return cast("Group", served)
 
 
-def find_source(request: HttpRequest, name: str) -> ServedSource:
-    """Do what `find_group` does, but on a replica too."""
-    return request.META[REQUEST_KEY].node.replicas.get(name) or find_group(request, name)
-
-
-def group_of_request(request: Request) -> ServedGroup:
+def group_of_request(request: Request) -> Group:
     """Return the group that the request's path names."""
     return find_group(request._request, request.parser_context["kwargs"]["group"])
 
 
-def verify(request: HttpRequest, signing: Signing) -> Envelope:
+def verify(request: HttpRequest, signing: Transport | Source) -> Envelope:
     """Check the request's `Authorization: Raft ...` header against its path and body.
 
     Return the header's fields, or raise `SignatureRefused`.
@@ -97,7 +107,7 @@ class PeerAuthentication(BaseAuthentication):
         http_request = request._request
         if not http_request.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNED):
             return None
-        envelope = verify(http_request, group_of_request(request).transport)
+        envelope = verify(http_request, group_of_request(request).state.transport)
         return PeerUser(envelope.sender.node_id), envelope
 
     def authenticate_header(self, request: Request) -> str:
@@ -112,11 +122,11 @@ class StaffAuthentication(BasicAuthentication):
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
         """Return the user. Without credentials that is None, not an anonymous user."""
-        server: Server = request.META[REQUEST_KEY]
+        server: HttpServer = request.META[REQUEST_KEY]
         scheme, _, given = get_authorization_header(request).partition(b" ")
         if scheme.lower() != b"bearer":
             return super().authenticate(request) or (None, None)
-        token = server.node.settings.monitoring_token
+        token = server.settings.monitoring_token
         # The token is too long to guess, so others' wrong logins need not lock monitoring out.
         if token and compare_digest(given.strip(), token.encode()):
             return Monitor(), None

@@ -12,6 +12,7 @@ from rest_framework import exceptions, status
 from rest_framework.response import Response
 
 from raftcore.errors import Malformed
+from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.roster import PeerRefused
 from raftdjango.node.link.signing import SignatureRefused
 
@@ -46,6 +47,8 @@ def _describe(error: Exception) -> tuple[int, str, str]:
             return int(found), code, detail
         case PeerRefused(code=code, detail=detail):
             return status.HTTP_403_FORBIDDEN, code, detail
+        case Declined(code=code):
+            return status.HTTP_409_CONFLICT, code, str(error)
         case Malformed():
             return status.HTTP_400_BAD_REQUEST, "malformed", f"This is no batch: {error}"
         case exceptions.APIException():

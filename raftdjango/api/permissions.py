@@ -8,7 +8,7 @@ from rest_framework.exceptions import NotAuthenticated
 from rest_framework.permissions import BasePermission
 
 from raftdjango.api.authentication import Monitor, PeerUser
-from raftdjango.node.link.http.served import REQUEST_KEY
+from raftdjango.node.link.http.server import REQUEST_KEY
 
 if TYPE_CHECKING:
     from rest_framework.request import Request
@@ -26,7 +26,7 @@ class IsStaffOrPeer(BasePermission):
 
     def has_permission(self, request: Request, view: Any) -> bool:
         """Return whether the request may read the node's status."""
-        if not request.META[REQUEST_KEY].node.settings.secret:
+        if not request.META[REQUEST_KEY].settings.secret:
             return True
         user = request.user
         if user is None:

@@ -5,18 +5,18 @@ from __future__ import annotations
 from django.urls import path
 
 from raftdjango.api import views
+from raftdjango.node.link.calls import CALLS
 
 urlpatterns = [
     path("raft/v1/health/live", views.LiveView.as_view(), name="live"),
     path("raft/v1/health/ready", views.ReadyView.as_view(), name="ready"),
     path("raft/v1/health/reads", views.ReadsView.as_view(), name="reads"),
     path("raft/v1/metrics", views.MetricsView.as_view(), name="metrics"),
-    path("raft/v1/<str:group>/messages", views.MessagesView.as_view(), name="messages"),
     path("raft/v1/<str:group>/messages/<str:lane>", views.StreamView.as_view(), name="stream"),
-    path("raft/v1/<str:group>/copy", views.CopyView.as_view(), name="copy"),
     path("raft/v1/<str:group>/entries", views.EntriesView.as_view(), name="entries"),
-    path("raft/v1/<str:group>/members", views.MembersView.as_view(), name="members"),
-    path("raft/v1/<str:group>/overview", views.OverviewView.as_view(), name="overview"),
-    path("raft/v1/<str:group>/activity", views.ActivityView.as_view(), name="activity"),
     path("raft/v1/<str:group>/status", views.StatusView.as_view(), name="status"),
+    *(
+        path(f"raft/v1/<str:group>/{route}", views.CallView.as_view(), {"route": route}, name=route)
+        for route in dict.fromkeys(call.route for call in CALLS)
+    ),
 ]

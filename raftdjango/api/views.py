@@ -6,8 +6,6 @@ middleware, sessions and `REST_FRAMEWORK` settings do not apply.
 
 from __future__ import annotations
 
-import json
-from concurrent.futures import Future
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +20,8 @@ from raftdjango.api.authentication import (
     StaffAuthentication,
     StaffOrPeerAuthentication,
     find_group,
-    find_source,
+    find_served,
+    node_of,
     verify,
 )
 from raftdjango.api.errors import RequestRefused, error_body, error_response
@@ -30,14 +29,12 @@ from raftdjango.api.negotiation import SingleFormatNegotiation
 from raftdjango.api.permissions import IsStaffOrPeer
 from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRenderer
 from raftdjango.consistency import local
-from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROTOCOL
-from raftdjango.node.link.http.served import REQUEST_KEY, Switching
-from raftdjango.node.link.inquiries import PROCESS_HEADER
+from raftdjango.entries import member_name
+from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER, PROTOCOL
+from raftdjango.node.link.http.server import REQUEST_KEY, Switching
 from raftdjango.node.link.roster import PeerRefused
 from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
-from raftdjango.node.members.versions import versions
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
-from raftdjango.wire.peer_pb2 import Batch, CopyPart, Join
+from raftdjango.wire.peer_pb2 import Batch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -48,13 +45,12 @@ if TYPE_CHECKING:
     from rest_framework.renderers import BaseRenderer
     from rest_framework.request import Request
 
-    from raftdjango.applier import Applied
-    from raftdjango.node.link.http.served import ServedGroup, Server, Signing
+    from raftdjango.node.group import Group
+    from raftdjango.node.link.http.server import HttpServer
     from raftdjango.node.link.signing import Envelope
-
-
-JOIN_S = 8.0
-"""How long a request to join waits for its log entry. After that the machine asks again."""
+    from raftdjango.node.link.transport import Transport
+    from raftdjango.node.replica.source import Source
+    from raftdjango.wire.status import Status
 
 
 class EndpointView(APIView):
@@ -93,24 +89,17 @@ class EndpointView(APIView):
         return {}
 
     @property
-    def server(self) -> Server:
+    def server(self) -> HttpServer:
         """The HTTP server that received this request."""
         return self.request.META[REQUEST_KEY]  # type: ignore[no-any-return]
 
-    def status_by_group(self) -> dict[str, dict[str, Any]]:
+    def status_by_group(self) -> dict[str, Status]:
         """Return the status of each group of this node."""
-        node = self.server.node
-        status: dict[str, dict[str, Any]] = self.server.on_loop(
-            lambda: (
-                {name: group.status() for name, group in node.groups.items()}
-                | {name: standby.status() for name, standby in node.standbys.items()}
-                | {name: replica.status() for name, replica in node.replicas.items()}
-            )
-        )
-        return status
+        groups = node_of(self.request._request).groups
+        return self.server.on_loop(lambda: {name: each.status() for name, each in groups.items()})
 
 
-def _sign(response: Response, transport: Signing, envelope: Envelope, path: str) -> None:
+def _sign(response: Response, transport: Transport | Source, envelope: Envelope, path: str) -> None:
     def sign(rendered: Response) -> None:
         rendered.headers[RESPONSE_HEADER] = transport.signer.sign_response(
             rendered.status_code,
@@ -134,37 +123,24 @@ class SignedView(EndpointView):
 
     http_method_names = ["post"]
     renderer_classes = (BatchRenderer,)
+    group: Group | None = None
     envelope: Envelope | None = None
     """The fields of the request's signature. They are set once the signature is verified."""
 
-    def verified_batch(self, request: Request, group: ServedGroup, *, members_only: bool) -> Batch:
-        """Verify that a peer has signed the request, and return the batch in its body."""
+    def verified_batch(self, request: Request, transport: Transport) -> tuple[Envelope, Batch]:
+        """Verify that a peer has signed the request, and return the signature's fields and the body."""
         http_request = request._request
         if request.content_type != CONTENT_TYPE:
             raise UnsupportedMediaType(request.content_type)
-
-        def admit() -> None:
-            # Set the envelope first, so that a refusal is signed too. A removed member ignores a
-            # refusal that is unsigned.
-            self.envelope = verify(http_request, group.transport)
-            if members_only:
-                group.transport.roster.admit(self.envelope.sender)
-
-        self.server.on_loop(admit)
+        # From here on a refusal is signed too. A removed member ignores one that is unsigned.
+        self.envelope = self.server.on_loop(lambda: verify(http_request, transport))
         try:
             batch = Batch.FromString(http_request.body)
         except DecodeError as error:
             raise Malformed(str(error)) from error
         # The body may be large, and reference cycles keep the request alive for long.
         http_request._body = b""
-        return batch
-
-    def signed_response(self, request: Request, group: ServedGroup, batch: Batch) -> Response:
-        """Return a signed response that contains `batch`."""
-        assert self.envelope is not None
-        response = Response(batch.SerializeToString())
-        _sign(response, group.transport, self.envelope, request._request.path)
-        return response
+        return self.envelope, batch
 
     def get_authenticate_header(self, request: Request) -> str:
         """Return the `WWW-Authenticate` header of a 401 response."""
@@ -173,15 +149,14 @@ class SignedView(EndpointView):
     def handle_exception(self, exc: Exception) -> Response:
         """Name the leader in the error response, and sign it if the request was signed."""
         response = super().handle_exception(exc)
-        group = self.server.node.groups.get(self.kwargs["group"])
-        if group is not None:
-            status = self.server.on_loop(group.status)
-            response.data["leader"] = status.get("leader")
+        if (group := self.group) is not None:
+            state = group.state
+            response.data["leader"] = member_name(state.leader or "") or None
             if isinstance(exc, PeerRefused):
-                response.data["applied_index"] = status.get("applied_index")
+                response.data["applied_index"] = state.applied_index
             envelope = exc.envelope if isinstance(exc, StaleBoot) else self.envelope
             if envelope is not None:
-                _sign(response, group.transport, envelope, self.request._request.path)
+                _sign(response, state.transport, envelope, self.request._request.path)
         return response
 
 
@@ -190,11 +165,9 @@ class StreamView(SignedView):
 
     def post(self, request: Request, group: str, lane: str) -> Response:
         """Respond with status 101, and hand the connection to the transport."""
-        served = find_group(request._request, group)
-        transport = served.transport
-        batch = self.verified_batch(request, served, members_only=False)
-        envelope = self.envelope
-        assert envelope is not None
+        self.group = find_group(request._request, group)
+        transport = self.group.state.transport
+        envelope, batch = self.verified_batch(request, transport)
         self.server.on_loop(lambda: transport.admit_stream(envelope.sender, batch))
         _check_upgrade(request)
         response = Switching(PROTOCOL, lambda writer: transport.open(envelope, lane, writer))
@@ -210,11 +183,10 @@ class EntriesView(EndpointView):
 
     def post(self, request: Request, group: str) -> Response:
         """Respond with status 101, and hand the connection to the group's `Source`."""
-        source, http_request = find_source(request._request, group).source, request._request
-        signing = self.server.on_loop(source.signing)
+        source, http_request = find_served(request._request, group).source, request._request
         envelope = None
         try:
-            envelope = signed = self.server.on_loop(lambda: verify(http_request, signing))
+            envelope = signed = self.server.on_loop(lambda: verify(http_request, source))
             _check_upgrade(request)
             response: Response = Switching(PROTOCOL, lambda writer: source.accept(signed, writer))
         except StaleBoot as stale:
@@ -222,7 +194,7 @@ class EntriesView(EndpointView):
         except RequestRefused as refusal:
             response = self.handle_exception(refusal)
         assert envelope is not None
-        _sign(response, signing, envelope, http_request.path)
+        _sign(response, source, envelope, http_request.path)
         return response
 
     def get_authenticate_header(self, request: Request) -> str:
@@ -230,79 +202,23 @@ class EntriesView(EndpointView):
         return SCHEME
 
 
-class MessagesView(SignedView):
-    """`POST <group>/messages`: a peer that has no stream sends a batch."""
+class CallView(SignedView):
+    """`POST <group>/<route>`: one of the calls in `node/link/calls.py`.
 
-    def post(self, request: Request, group: str) -> Response:
-        """Pass the batch to the transport. This node sends any replies in requests of its own."""
-        served = find_group(request._request, group)
-        batch = self.verified_batch(request, served, members_only=False)
-        envelope = self.envelope
-        assert envelope is not None
-        answer = self.server.on_loop(lambda: served.transport.receive(envelope.sender, batch))
-        return self.signed_response(request, served, answer)
-
-
-class CopyView(SignedView):
-    """`POST <group>/copy`: a member fetches or sends a part of a copy of the database.
-
-    `CopyPart` in `wire/peer.proto` describes the other questions that this endpoint answers.
+    The route `messages` also takes the batches of a peer that has no stream.
     """
 
-    def post(self, request: Request, group: str) -> Response:
-        """Respond with the `CopyPart` that answers the one in the request."""
-        served = find_group(request._request, group)
-        part = self.verified_batch(request, served, members_only=True).copy
-        return self.signed_response(request, served, Batch(copy=served.copies.part(part)))
-
-
-class OverviewView(SignedView):
-    """`POST <group>/overview`: a worker whose own raftnode is down asks for this node's status."""
-
-    def post(self, request: Request, group: str) -> Response:
-        """Respond with a `CopyPart` whose data is the `facts` as JSON."""
-        served = find_group(request._request, group)
-        self.verified_batch(request, served, members_only=True)
-        data = json.dumps(self.server.on_loop(lambda: self.facts(served))).encode()
-        return self.signed_response(request, served, Batch(copy=CopyPart(data=data)))
-
-    def facts(self, served: ServedGroup) -> dict[str, Any]:
-        """Return what the worker asks for."""
-        return served.status()
-
-
-class ActivityView(OverviewView):
-    """`POST <group>/activity`: such a worker asks for the writes of the last hour."""
-
-    def facts(self, served: ServedGroup) -> dict[str, Any]:
-        """Return what `ops/activity.py` reads."""
-        return served.activity.facts()
-
-
-class MembersView(SignedView):
-    """`POST <group>/members`: a machine that knows the secret asks to join the cluster."""
-
-    def post(self, request: Request, group: str) -> Response:
-        """Respond with the index of the log entry that added the machine."""
-        served = find_group(request._request, group)
-        join = self.verified_batch(request, served, members_only=False).join
-        assert self.envelope is not None
-        joining = self.envelope.sender
-        joined: Future[Applied | NodeRefusal] = Future()
-        self.server.on_loop(
-            lambda: served.membership.join(
-                joining.node_id, joining.incarnation, join, joined.set_result
-            )
+    def post(self, request: Request, group: str, route: str) -> Response:
+        """Respond with the answer. Replies to a batch go out in requests of their own."""
+        self.group = find_group(request._request, group)
+        state = self.group.state
+        envelope, batch = self.verified_batch(request, state.transport)
+        answer = self.server.run_on_loop(
+            state.transport.answer(state.handlers, route, envelope.sender, batch)
         )
-        try:
-            result = joined.result(JOIN_S)
-        except TimeoutError:
-            result = NodeRefusal(Reason.UNAVAILABLE, "the cluster did not let it in in time")
-        if isinstance(result, NodeRefusal):
-            raise RequestRefused(HTTPStatus.CONFLICT, "not_let_in", result.message)
-        return self.signed_response(
-            request, served, Batch(join=Join(index=result.index, versions=versions()))
-        )
+        response = Response(answer.SerializeToString())
+        _sign(response, state.transport, envelope, request._request.path)
+        return response
 
 
 class StatusView(EndpointView):
@@ -314,7 +230,7 @@ class StatusView(EndpointView):
 
     def get(self, request: Request, group: str) -> Response:
         """Respond with the status that `raftctl status --json` prints."""
-        return Response(self.server.on_loop(find_source(request._request, group).status))
+        return Response(self.server.on_loop(find_served(request._request, group).status))
 
 
 class MetricsView(EndpointView):
@@ -328,7 +244,7 @@ class MetricsView(EndpointView):
     def get(self, request: Request) -> Response:
         """Respond in Prometheus' text format 0.0.4."""
         deprecated = request.query_params.get("deprecated") != "no"
-        text = metrics.exposition(self.status_by_group(), deprecated=deprecated)  # type: ignore[arg-type]
+        text = metrics.exposition(self.status_by_group(), deprecated=deprecated)
         if (certificate := self.server.certificate) is not None:
             self.server.on_loop(certificate.context)  # This reads a renewed certificate.
             text += metrics.of_certificate(certificate.validity().seconds_left())
@@ -351,7 +267,7 @@ class LiveView(HealthView):
 
     def get(self, request: Request) -> Response:
         """Always respond with 200, because any response shows that the process is running."""
-        return Response({"status": "ok"}, headers={PROCESS_HEADER: self.server.node.process_id})
+        return Response({"status": "ok"}, headers={PROCESS_HEADER: node_of(request._request).id})
 
 
 class ReadyView(HealthView):
@@ -362,8 +278,6 @@ class ReadyView(HealthView):
 
     def get(self, request: Request) -> Response:
         """Respond with 200 and perhaps a warning, or with 503 and the reason."""
-        if why := self.server.node.why_starting():
-            return Response(error_body("not_ready", why), status=503)
         groups = self.status_by_group()
         # A new database waits for the restart of other machines, which may wait for this check.
         served = {name: status for name, status in groups.items() if not status.get("being_added")}
@@ -372,7 +286,7 @@ class ReadyView(HealthView):
                 detail = f"Group {name!r}: {status.get('not_ready_reason') or 'not ready'}"
                 return Response(error_body("not_ready", detail, status.get("leader")), status=503)
         keys = "other_cluster", "disk_low"
-        warnings = [status[key] for key in keys for status in groups.values() if status.get(key)]
+        warnings = [why for key in keys for status in groups.values() if (why := status.get(key))]
         return Response({"status": "ok", **({"warning": warnings[0]} if warnings else {})})
 
 

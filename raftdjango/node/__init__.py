@@ -1,20 +1,18 @@
 """The raftnode: the one process on each machine that keeps the log and commits to the database.
 
-Start reading at `process.py`, which runs one `Group` (`group.py`) for each replicated database.
+Start reading at `process.py`, which runs one `life_cycle.py` for each replicated database. Its steps
+are in `member.py`, which builds a `group.py` at each opening, and in `replica/node.py`. From there
+on the folders are layers, and each imports only those after it:
 
-    startup.py       opens a group from disk, after the checks of `startup_checks.py`
-    interpreter.py   the Python process around the node
-    on_demand.py     the node that starts by itself, after the checks of `sole_member.py`
-    resources.py     temporary files and the limit of open files
-    worker_socket/   requests from this machine's workers
-    proposals/       a write on its way to the leader's log
-    raft/            the loop around the Raft core, the log writer, the applier's thread, reads
-    transport/       connections to other nodes; `peer_inbox.py` dispatches what arrives
-    http/            the HTTP server
-    bootstrap/       how the first nodes form a cluster
-    members/         joining and leaving, and the cluster's level
-    snapshots/       copies of the whole database, sent to and received from other nodes
-    verify/          comparing the members' databases
-    stuck/           rejecting an entry that no member can apply
-    health/          faults, free space, readiness and status
+    replica/     following a source, feeding and relaying for replicas, and their tree
+    workers/     requests from this machine's workers
+    status/      readiness, health, reports, the workers' activity and the audit trail
+    archiving/   applied entries with their verdicts, and writing them to the archive
+    members/     forming and joining a cluster, and healing from its other members
+    raft/        the write path: the loop around the Raft core, proposals, reads, stuck entries
+    database/    the local database: applying, damage, comparing, copies
+    link/        messages and calls between nodes, and the HTTP server
+
+All parts plug into `context.py`, `problems.py` and `tasks.py`. `compat.py` has what is only there
+for other releases.
 """

@@ -8,15 +8,14 @@ import logging
 import signal
 import sys
 import time
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
-from raftdjango.node.resources import keep_temporary_files_in, raise_open_files_limit
+from raftdjango.node.resources import raise_open_files_limit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.node.process import RaftNode
-    from raftdjango.node.replica.process import ReplicaNode
+    from raftdjango.node.process import Node
 
 LOG_FORMAT = "%(asctime)s.%(msecs)03dZ %(levelname)-7s %(message)s"
 LOG_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S"
@@ -48,18 +47,23 @@ def log_to(stream: TextIO, level: int) -> None:
 
 
 def run_node(
-    make_node: Callable[[], RaftNode | ReplicaNode], on_ready: Callable[[], None] = lambda: None
+    make_node: Callable[[], Node[Any]], on_ready: Callable[[], None] = lambda: None
 ) -> str:
     """Run a node on a new event loop, and return why it failed, or an empty string."""
+
+    async def announce(node: Node[Any]) -> None:
+        await node.ready()
+        on_ready()
 
     async def serve() -> str:
         loop = asyncio.get_running_loop()
         node = make_node()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, node.request_stop)
-        await node.start(on_locked=lambda: keep_temporary_files_in(node.settings.data_dir))
+        await node.start(owns_process=True)
         _tune_interpreter()
-        await node.run(on_ready=on_ready)
+        node.tasks.start(announce(node))
+        await node.run()
         return node.failure
 
     raise_open_files_limit()

@@ -41,6 +41,9 @@ DRAIN_S = 2.0
 """How long a clean stop or a handover waits for the holder of the write lock, and how long a clean
 stop waits for pending proposals.
 """
+READY_LAG_MAX = 10_000
+"""The most committed entries that a ready node may still have to apply."""
+
 DISK_STALL_S = 5.0
 """A node is not ready while a write to its log has been running for longer than this."""
 
@@ -57,8 +60,6 @@ FEED_KEPT_BYTES = 1024 * 1024 * 1024
 AWAY_MS = 60_000
 """A member is away if the leader has not heard from it for this long."""
 
-COPY_PIECE_BYTES = 1024 * 1024
-"""The bytes of a snapshot that one response carries."""
 COPY_IDLE_S = 60.0
 """A snapshot or an unfinished upload is dropped after this long without a request."""
 

@@ -25,14 +25,15 @@ from raftdjango.client.on_demand_files import CLAIM, FileLock, Report, is_locked
 from raftdjango.client.starter import ORDER_VARIABLE
 from raftdjango.conf import Settings
 from raftdjango.entries import LEVEL
-from raftdjango.node.data_dir import DataDirLock, DataDirTaken
+from raftdjango.node.data_dir import DataDirTaken
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.interpreter import log_to, run_node
-from raftdjango.node.process import RaftNode
+from raftdjango.node.member import RaftNode
 from raftdjango.node.sole_member import check_databases, check_logs
+from raftdjango.node.tasks import until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
 LINGER_S = 3.0
 """This bridges the pause between two commands of a script, and a reload of `runserver`."""
@@ -48,54 +49,46 @@ logger = logging.getLogger("raftdjango.node")
 class OnDemandNode(RaftNode):
     """The only member of a cluster, which runs for as long as it is used."""
 
+    takes_over = False
+
     def __init__(
         self, settings: Settings, databases: Mapping[str, Path], running: FileLock
     ) -> None:
         # Without a secret, any user of this machine could ask for a copy of the database.
         secret = secrets.token_urlsafe(32)
         super().__init__(replace(settings, listen=LISTEN, secret=secret), databases)
-        self._lock = DataDirLock(settings.data_dir, takes_over=False)
         self._running = running
         self._phase = "starting"
 
-    async def start(self, *, on_locked: Callable[[], None] = lambda: None) -> None:
-        """Start as any node does, unless the files belong to a cluster of several."""
-
-        def check_and_go_on() -> None:
-            check_logs(self.settings, self.databases)
-            on_locked()
-
-        check_databases(self.settings, self.databases)
-        await super().start(on_locked=check_and_go_on)
-        logger.info("It was started on demand, and listens on port %d.", self._http.address[1])
-        self._report("starting")
-
-    async def run(self, *, on_ready: Callable[[], None] = lambda: None) -> None:
+    async def run(self) -> None:
         """Serve until the node is no longer needed."""
-        tasks = [asyncio.ensure_future(each) for each in (self._announce(), self._watch())]
-        try:
-            await super().run(on_ready=on_ready)
-        finally:
-            for task in tasks:
-                task.cancel()
+        logger.info("It was started on demand, and listens on port %d.", self.http.address[1])
+        self._report("starting")
+        self.tasks.start(self._announce())
+        watching = asyncio.ensure_future(self._watch())
+        await self.stop.wait()
+        self._report("stopping")  # Workers that come now wait for the end, and start the next node.
+        await super().run()
+        watching.cancel()
 
-    async def stop(self) -> None:
-        """Stop, and have workers that come meanwhile wait for the end and start the next node."""
-        self._report("stopping")
-        await super().stop()
+    def _check_files(self) -> None:
+        check_databases(self.settings, self.databases)
+        super()._check_files()
+
+    def _take_files(self) -> None:
+        check_logs(self.settings, self.databases)
 
     def _report(self, phase: str) -> None:
         self._phase = phase
-        port, groups = self._http.address[1], list(self.databases)
+        port, groups = self.http.address[1], list(self.databases)
         write_report(self._running, Report(phase, port, groups, secret=self.settings.secret))
 
     async def _announce(self) -> None:
         """Let the waiting workers go on once the node has caught up and reached its level."""
         with suppress(TimeoutError):
             async with asyncio.timeout(READY_S):
-                await asyncio.wait(self._first_ready.values())
-                while any(group.state.level < LEVEL for group in self.groups.values()):
-                    await asyncio.sleep(WATCH_S / 10)
+                await self.ready()
+                await until(lambda: all(g.context.level >= LEVEL for g in self.groups.values()))
         if self._phase == "starting":
             self._report("serving")
 
@@ -113,7 +106,7 @@ class OnDemandNode(RaftNode):
             if is_used or self._phase == "starting":
                 used_at = loop.time()
             is_due = loop.time() - used_at > LINGER_S or is_locked(folder / CLAIM)
-            if is_due and not self._stop.is_set():
+            if is_due and not self.stop.is_set():
                 self.request_stop()
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import DatabaseError
 
+from raftdjango.node.link.calls import GetActivity
 from raftdjango.node.status.activity.meter import Tally
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.overview import ask_other_members, local_timeout_s
@@ -68,7 +69,7 @@ def get_activity(alias: str) -> Activity | None:
         facts = node_client(alias).activity(timeout_s=local_timeout_s(alias))
         if activity := activity_of(facts):
             return activity
-    return activity_of(ask_other_members(alias, "activity") or {})
+    return activity_of(ask_other_members(alias, GetActivity()) or {})
 
 
 def activity_of(facts: Mapping[str, Any]) -> Activity | None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import errno
-import json
 import socket
 from concurrent.futures import as_completed
-from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from django.db import DatabaseError
 
@@ -19,16 +18,17 @@ from raftdjango.entries import member_name
 from raftdjango.files.unix import IS_UNIX, may_be_alive
 from raftdjango.models import Member
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.node.link.calls import GetStatus
+from raftdjango.node.link.remote import Caller
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import down
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.status import Unreachable, get_status
-from raftdjango.wire.peer_pb2 import CopyPart
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
-    from raftdjango.wire.status import HealthStatus, MemberStatus, Status
+    from raftdjango.node.link.calls import Answer, Call
+    from raftdjango.wire.status import MemberStatus, Status
 
 TIMEOUT_S = 0.7
 """How long this machine's raftnode may take to answer, and after it the other members."""
@@ -88,7 +88,7 @@ def get_overview(alias: str) -> Overview:
     if is_replica(get_settings().data_dir):  # Its workers reach members only through its raftnode.
         problem += " To see the cluster, ask a member."
         return Overview(alias, _without_node(alias, problem, MemberState.UNKNOWN), None, problem)
-    if (answer := _status_of_any_other(alias)) is not None:
+    if (answer := ask_other_members(alias, GetStatus())) is not None:
         return Overview(alias, answer, answer["node"], problem)
     has_others = _known_members(alias).keys() - {get_settings().node_id}
     why = f"{problem} No other member answers." if has_others else problem
@@ -118,18 +118,14 @@ def status_of_others(alias: str) -> Status | None:
     """Return another member's status, or None. This never starts a raftnode."""
     if starter_for(alias) or not _is_member(alias):
         return None
-    return _status_of_any_other(alias)
+    return ask_other_members(alias, GetStatus())
 
 
-def _status_of_any_other(alias: str) -> Status | None:
-    return cast("Status | None", ask_other_members(alias, "overview"))
-
-
-def ask_other_members(alias: str, endpoint: str) -> dict[str, Any] | None:
-    """Return what the first of the other members answers at an endpoint, or None if none does."""
+def ask_other_members(alias: str, call: Call[Answer]) -> Answer | None:
+    """Return the answer of the first other member that gives one, or None if none does."""
     addresses = _known_members(alias)
     asked = start_threads(
-        lambda name: _ask_member(alias, name, addresses[name], endpoint, TIMEOUT_S),
+        lambda name: _ask_member(alias, name, addresses[name], call, TIMEOUT_S),
         [name for name in addresses if name != get_settings().node_id],
     )
     with suppress(TimeoutError):
@@ -141,24 +137,22 @@ def ask_other_members(alias: str, endpoint: str) -> dict[str, Any] | None:
 
 def status_of_member(alias: str, name: str, address: str, *, timeout_s: float) -> Status:
     """Ask another member's raftnode for its status, or raise `OSError`."""
-    return cast("Status", _ask_member(alias, name, address, "overview", timeout_s))
+    return _ask_member(alias, name, address, GetStatus(), timeout_s)
 
 
 def _ask_member(
-    alias: str, name: str, address: str, endpoint: str, timeout_s: float
-) -> dict[str, Any]:
+    alias: str, name: str, address: str, call: Call[Answer], timeout_s: float
+) -> Answer:
     settings, group = get_settings(), group_of(alias)
     # Without this check the client would give the machine a new identity.
     if not _is_member(alias):
         raise OSError("this machine is no member")
     try:
-        clients = CopyClients(settings, group)
+        caller = Caller.of_machine(settings, group)
     except StartRefused as error:
         raise OSError(str(error)) from error
-    path = f"/raft/v1/{group}/{endpoint}"
-    with closing(clients.to(name, [address], path=path, timeout_s=timeout_s)) as client:
-        facts: dict[str, Any] = json.loads(client.ask(CopyPart()).data)
-    return facts
+    with caller.member(name, address, timeout_s) as member:
+        return member.ask(call)
 
 
 def _is_member(alias: str) -> bool:
@@ -189,7 +183,7 @@ def _without_node(alias: str, why: str, state: MemberState) -> Status:
         "node": get_settings().node_id,
         "members": members,
         "expected": {},
-        "health": cast("HealthStatus", down(why)),
+        "health": down(why),
         "leader": None,
         "last_backup": None,
         "last_comparison": None,

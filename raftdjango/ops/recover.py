@@ -237,7 +237,7 @@ def _apply_whole_log(group_dir: Path, database: Path) -> None:
     with closing(_open_log(group_dir / "log")) as log, closing(open_database(database)) as live:
         applier = Applier(live)
         applier.prepare()
-        applier.find_file = UploadedFiles(group_dir / "given", database).find
+        applier.find_file = UploadedFiles(group_dir, database).find
         applier.gate = Gate(
             rejections_in(log, max(applier.state.applied_index, log.first_index - 1))
         )

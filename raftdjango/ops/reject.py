@@ -5,16 +5,17 @@ The checks here only give the operator a clear answer. `node/raft/stuck/` makes 
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.node.link.calls import RejectEntry
+from raftdjango.node.link.remote import Caller
 from raftdjango.node.raft.stuck.rejection import PROMISE_MS, REPORT_VALID_S
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.status import Unreachable, get_status, is_open, polling, wait_for_leader
-from raftdjango.wire.peer_pb2 import CopyPart, StuckEntry
+from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -105,10 +106,8 @@ def reject(
     """Have all nodes reject the entry that the operator has seen, and wait for their decision."""
     settings, index = get_settings(), entry["index"]
     try:
-        with closing(CopyClients(settings, group_of(alias)).to(settings.node_id, [])) as line:
-            line.ask(
-                CopyPart(reject=StuckEntry(index=index, lost=lost, restarted=entry["restarted"]))
-            )
+        with Caller.of_machine(settings, group_of(alias)).member(settings.node_id) as node:
+            node.ask(RejectEntry(StuckEntry(index=index, lost=lost, restarted=entry["restarted"])))
     except OSError as error:
         raise CommandRefused(
             f"This machine's raftnode did not take the request: {error}."

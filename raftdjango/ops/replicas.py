@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.node.status.condition import sentence
+from raftdjango.node.problems import sentence
 
 if TYPE_CHECKING:
     from raftdjango.wire.status import ReplicasStatus, Status

@@ -11,9 +11,8 @@ A member that did not receive the file copies another member's database instead.
 
 from __future__ import annotations
 
-import hashlib
 import os
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
@@ -24,8 +23,11 @@ from raftdjango.client import proposal_ids
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.node.database.uploads import keep
-from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.files.durable import sync_file
+from raftdjango.files.transfer import digest_of
+from raftdjango.node.database.uploads import FOLDER, keep
+from raftdjango.node.link.calls import Upload
+from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
@@ -34,13 +36,12 @@ from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.shard_files import check_is_of_shard, check_keys
 from raftdjango.ops.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.shards.databases import KEYS_ALIAS
-from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
     from pathlib import Path
 
-    ProgressCallback = Callable[[int, int], None]
+    from raftdjango.files.progress import Progress
 
 CHUNK_BYTES = 768 * 1024
 """The data in one request. With its envelope it must stay below nginx's default limit, 1 MiB."""
@@ -69,7 +70,7 @@ class PendingRestore:
         self.size = 0
         """Its size in bytes."""
 
-    def prepare(self, source: Path, progress: ProgressCallback) -> None:
+    def prepare(self, source: Path, progress: Progress) -> None:
         """Make a replicable copy of `source`, or raise `CommandRefused` with all obstacles."""
         wait_for_leader(self._alias, timeout_s=self._timeout_s, level=RESTORE_LEVEL)
         if source.exists() and source.samefile(database_path(self._alias)):
@@ -83,14 +84,15 @@ class PendingRestore:
         self.size = self.path.stat().st_size
         check_is_of_shard(self._alias, self.path)
 
-    def send(self, on_read: ProgressCallback, on_sent: ProgressCallback) -> tuple[bytes, list[str]]:
+    def send(self, on_read: Progress, on_sent: Progress) -> tuple[bytes, list[str]]:
         """Upload the file to the other members, and refuse unless a majority of the voters has it.
 
         Return the file's digest, and a message for each member that did not receive it.
         """
         if self._alias == KEYS_ALIAS:
             check_keys(self.path)
-        digest = _sync_and_digest(self.path, on_read)
+        sync_file(self.path)
+        digest = digest_of(self.path, on_read)
         status = wait_until_open(self._alias, timeout_s=self._timeout_s)
         members = [
             Recipient(row["id"], row["address"], bool(row["voter"]))
@@ -141,7 +143,7 @@ class PendingRestore:
 @contextmanager
 def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
     """Take this machine's lock for restores, and delete the prepared file when the context ends."""
-    folder = get_settings().group_dir(group_of(alias)) / "given"
+    folder = get_settings().group_dir(group_of(alias)) / FOLDER
     # Raises `Unreachable` before any work is done if no raftnode is running.
     get_status(alias, timeout_s=timeout_s, may_start=True)
     import fcntl  # Windows has no fcntl, but imports this module for raftctl and Celery's tasks.
@@ -170,7 +172,7 @@ class FileUpload:
     """The upload of one file to several members at the same time."""
 
     def __init__(self, alias: str, path: Path, digest: bytes, until_ms: int) -> None:
-        self._lines = CopyClients(get_settings(), group_of(alias))
+        self._caller = Caller.of_machine(get_settings(), group_of(alias))
         self._name = get_settings().node_id.encode()
         self._path = path
         self._digest = digest
@@ -178,7 +180,7 @@ class FileUpload:
         self._size = path.stat().st_size
         self._sent: dict[str, int] = {}
 
-    def send(self, members: list[Recipient], progress: ProgressCallback) -> dict[str, str]:
+    def send(self, members: list[Recipient], progress: Progress) -> dict[str, str]:
         """Upload the file, and return the errors of the members that lack it, by name."""
 
         def try_to_send(member: Recipient) -> str:
@@ -191,36 +193,19 @@ class FileUpload:
         errors = map_in_threads(try_to_send, members)
         return {member.name: why for member, why in zip(members, errors, strict=True) if why}
 
-    def _send(self, member: Recipient, progress: ProgressCallback) -> None:
+    def _send(self, member: Recipient, progress: Progress) -> None:
         offset = 0
         with (
-            closing(self._lines.to(member.name, [member.address])) as line,
+            self._caller.member(member.name, member.address) as node,
             self._path.open("rb") as file,
         ):
             while offset < self._size:
                 file.seek(offset)
-                part = CopyPart(
-                    name=self._name,
-                    digest=self._digest,
-                    size=self._size,
-                    offset=offset,
-                    data=file.read(CHUNK_BYTES),
-                    until_ms=self._until_ms,
-                )
+                data = file.read(CHUNK_BYTES)
+                upload = Upload(self._until_ms, self._name, self._digest, self._size, offset, data)
                 # The member answers how many bytes it has. After a restart that is less than was
                 # sent.
-                offset = line.ask(part).offset
+                offset = node.ask(upload).offset
                 self._sent[member.name] = offset
                 progress(min(self._sent.values()), self._size)
         del self._sent[member.name]
-
-
-def _sync_and_digest(path: Path, progress: ProgressCallback) -> bytes:
-    """Sync a file to disk, and return its SHA-256 digest."""
-    digest, size = hashlib.sha256(), path.stat().st_size
-    with path.open("r+b") as file:
-        while data := file.read(CHUNK_BYTES):
-            digest.update(data)
-            progress(file.tell(), size)
-        os.fsync(file.fileno())
-    return digest.digest()

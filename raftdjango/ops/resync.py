@@ -6,17 +6,16 @@ With `AUTO_RESYNC` the raftnode does that by itself: see `node/database/comparin
 from __future__ import annotations
 
 import time
-from contextlib import closing
 
 from django.utils.translation import gettext
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.node.link.calls import Resync
+from raftdjango.node.link.remote import Caller
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import get_overview, status_of_member
 from raftdjango.ops.status import Unreachable, get_status, polling
-from raftdjango.wire.peer_pb2 import CopyPart
 
 POLL_S = 0.3
 
@@ -72,8 +71,8 @@ def _address(alias: str, node: str, timeout_s: float) -> str:
 
 def _request(alias: str, node: str, address: str) -> None:
     try:
-        with closing(CopyClients(get_settings(), group_of(alias)).to(node, [address])) as line:
-            line.ask(CopyPart(resync=True))
+        with Caller.of_machine(get_settings(), group_of(alias)).member(node, address) as member:
+            member.ask(Resync())
     except OSError as error:
         raise CommandRefused(
             gettext("Node %(node)s cannot copy another member's database: %(error)s.")

@@ -6,18 +6,17 @@ One entry makes each member compute the digests of its tables when it applies th
 
 from __future__ import annotations
 
-import time
-from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Compare
-from raftdjango.node.database.comparing import ask_digests, diverging_tables
-from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.node.database.comparing import PEER_TIMEOUT_S, POLL_S, diverging_tables
+from raftdjango.node.link.calls import GetDigests
+from raftdjango.node.link.remote import Caller
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.parallel import map_in_threads
-from raftdjango.ops.status import wait_for_leader, wait_until_open
+from raftdjango.ops.status import polling, wait_for_leader, wait_until_open
 
 if TYPE_CHECKING:
     from raftdjango.node.database.comparing import Digests
@@ -46,14 +45,17 @@ def compare_members(alias: str, *, timeout_s: float) -> tuple[int, list[MemberCo
     """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)
     status = wait_until_open(alias, timeout_s=timeout_s)
-    lines = CopyClients(get_settings(), group_of(alias))
+    caller = Caller.of_machine(get_settings(), group_of(alias))
 
     def ask(member: MemberStatus) -> Digests | str:
         try:
-            with closing(lines.to(member["id"], [member["address"]])) as line:
-                return ask_digests(line, index, time.sleep)
+            with caller.member(member["id"], member["address"]) as node:
+                for _ in polling(PEER_TIMEOUT_S, POLL_S):
+                    if (digests := node.ask(GetDigests(index))) is not None:
+                        return digests
         except OSError as error:
             return str(error)
+        return "it takes too long"
 
     members = status["members"]
     responses = map_in_threads(ask, members)

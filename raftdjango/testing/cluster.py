@@ -12,7 +12,7 @@ import threading
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -44,7 +44,7 @@ from raftdjango.wire.status import MemberState
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.wire.commit_token import CommitToken
-    from raftdjango.wire.status import HealthStatus, MemberStatus, Status
+    from raftdjango.wire.status import MemberStatus, Status
     from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
 
 TRANSACTION_BYTES_MAX = 64 * 1024 * 1024
@@ -241,7 +241,7 @@ class InProcessClient:
         """Return the status of a cluster whose only member is its leader."""
         index = self.refresh(timeout_s=timeout_s)
         member: MemberStatus = {
-            **cast("MemberStatus", unreported(MemberState.UP)),
+            **unreported(MemberState.UP),
             "id": "test",
             "address": "",
             "role": "leader",
@@ -262,7 +262,7 @@ class InProcessClient:
             "last_backup": None,
             "last_comparison": None,
         }
-        return status | {"health": cast("HealthStatus", summarize(status))}
+        return status | {"health": summarize(status)}
 
     def close(self) -> None:
         """End the locks that were taken through this client."""

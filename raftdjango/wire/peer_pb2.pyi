@@ -387,7 +387,7 @@ class MemberFact(_message.Message):
     def __init__(self, id: _Optional[str] = ..., match_index: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., copy_from: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
-    __slots__ = ("state", "reason", "state_s", "problems", "role", "term", "commit_index", "applied_index", "uptime_s", "versions", "database_bytes", "log_bytes", "free_bytes", "sent_s", "echo_s", "silent_ms", "audit_trail_digest", "audit_trail", "replicas")
+    __slots__ = ("state", "reason", "state_s", "problems", "role", "term", "commit_index", "applied_index", "uptime_s", "versions", "database_bytes", "log_bytes", "free_bytes", "sent_s", "echo_s", "silent_ms", "audit_trail_digest", "audit_trail", "reason_code", "replicas")
     class Problem(_message.Message):
         __slots__ = ("text", "next_step")
         TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -427,6 +427,7 @@ class MemberReport(_message.Message):
     SILENT_MS_FIELD_NUMBER: _ClassVar[int]
     AUDIT_TRAIL_DIGEST_FIELD_NUMBER: _ClassVar[int]
     AUDIT_TRAIL_FIELD_NUMBER: _ClassVar[int]
+    REASON_CODE_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     state: str
     reason: str
@@ -446,8 +447,9 @@ class MemberReport(_message.Message):
     silent_ms: _containers.ScalarMap[str, int]
     audit_trail_digest: int
     audit_trail: AuditTrail
+    reason_code: str
     replicas: bytes
-    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., state_s: _Optional[float] = ..., problems: _Optional[_Iterable[_Union[MemberReport.Problem, _Mapping]]] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., uptime_s: _Optional[float] = ..., versions: _Optional[_Mapping[str, str]] = ..., database_bytes: _Optional[int] = ..., log_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., sent_s: _Optional[float] = ..., echo_s: _Optional[float] = ..., silent_ms: _Optional[_Mapping[str, int]] = ..., audit_trail_digest: _Optional[int] = ..., audit_trail: _Optional[_Union[AuditTrail, _Mapping]] = ..., replicas: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., state_s: _Optional[float] = ..., problems: _Optional[_Iterable[_Union[MemberReport.Problem, _Mapping]]] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., uptime_s: _Optional[float] = ..., versions: _Optional[_Mapping[str, str]] = ..., database_bytes: _Optional[int] = ..., log_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., sent_s: _Optional[float] = ..., echo_s: _Optional[float] = ..., silent_ms: _Optional[_Mapping[str, int]] = ..., audit_trail_digest: _Optional[int] = ..., audit_trail: _Optional[_Union[AuditTrail, _Mapping]] = ..., reason_code: _Optional[str] = ..., replicas: _Optional[bytes] = ...) -> None: ...
 
 class AuditTrail(_message.Message):
     __slots__ = ("events",)

@@ -11,7 +11,7 @@ from raftcore.messages import Heartbeat
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.link.signing import PeerIdentity, Signer
 from raftdjango.node.link.transport import messages_path
-from tests.api.nodes import GROUP, SECRET, Node, make_node
+from tests.api.nodes import GROUP, SECRET, Node, make_node, nowhere
 from tests.waiting import TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def with_node(scenario: Callable[[Node, Caller], Any], **settings: Any) -> Any:
         n2 = make_node("n2", **settings)
         await n2.listen()
         try:
-            await n2.join({"n1": "http://127.0.0.1:9", "n2": n2.url})
+            await n2.join({"n1": nowhere(), "n2": n2.url})
             return await asyncio.to_thread(scenario, n2, Caller(n2, n2.settings.secret))
         finally:
             await n2.stop()

@@ -7,7 +7,7 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 
 from tests.api.callers import PATH, PROTOBUF, Caller
-from tests.api.nodes import Node, make_node
+from tests.api.nodes import Node, make_node, nowhere
 from tests.waiting import TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def with_node(
         node = make_node("n2")
         await node.listen()
         try:
-            await node.join({"n1": "http://127.0.0.1:9", "n2": node.url})
+            await node.join({"n1": nowhere(), "n2": node.url})
             async with asyncio.timeout(TIMEOUT_S):
                 await scenario(node)
         finally:

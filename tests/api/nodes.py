@@ -10,7 +10,7 @@ from raftdjango.conf import Settings
 from raftdjango.node.link.http.server import HttpServer
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.link.transport import Transport
-from raftdjango.node.workers.standby import Standby
+from tests.harness import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -24,7 +24,7 @@ SECRET = "correct horse"
 
 @dataclass
 class Group:
-    """A fake group that records what its transport reports."""
+    """A fake group that records what its transport reports. It is also its own `state`."""
 
     node_id: str
     transport: Transport = None  # type: ignore[assignment]
@@ -34,6 +34,18 @@ class Group:
     gone: set[str] = field(default_factory=set)
     on_arrival: Callable[[str, PeerItem], None] | None = None
     facts: dict[str, Any] = field(default_factory=dict)
+    handlers: dict[type, Callable[..., Any]] = field(default_factory=dict)
+    leader: str | None = None
+    applied_index: int = 0
+    why_closed: str = ""
+
+    @property
+    def served(self) -> Group | None:
+        return None if self.why_closed else self
+
+    @property
+    def state(self) -> Group:
+        return self
 
     def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
         for item in items:
@@ -66,14 +78,10 @@ class Node:
 
     settings: Settings
     groups: dict[str, Group]
-    replicas: dict[str, Any] = field(default_factory=dict)
     server: HttpServer = None  # type: ignore[assignment]
     roster: Roster = None  # type: ignore[assignment]
-    standbys: dict[str, Standby] = field(default_factory=dict)
-    process_id: str = "process"
-
-    def why_starting(self) -> str:
-        return ""
+    kind: str = "raftnode"
+    id: str = "process"
 
     @property
     def group(self) -> Group:
@@ -88,7 +96,7 @@ class Node:
         return f"http://127.0.0.1:{self.server.address[1]}"
 
     async def listen(self) -> None:
-        self.server = HttpServer(self)
+        self.server = HttpServer(self.settings, self)
         await self.server.start()
 
     async def join(self, nodes: dict[str, str], memory: Path | None = None) -> None:
@@ -96,15 +104,18 @@ class Node:
         node_id = self.settings.node_id
         incarnation = node_id.encode().ljust(16, b".")
         self.roster = Roster(GROUP, node_id, nodes, incarnation, memory=memory)
-        self.group.transport = Transport(
-            self.settings, GROUP, node_id, roster=self.roster, receiver=self.group
-        )
-        await self.transport.start()
+        self.group.transport = Transport(self.settings, self.roster, self.group)
+        self.transport.start()
 
     async def stop(self) -> None:
         if self.transport is not None:
-            await self.transport.stop()
+            self.transport.stop()
         await self.server.stop()
+
+
+def nowhere() -> str:
+    """Return the URL of a reserved port on which nothing listens."""
+    return f"http://127.0.0.1:{free_ports(1)[0]}"
 
 
 def make_node(node_id: str, **settings: Any) -> Node:

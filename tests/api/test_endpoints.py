@@ -7,7 +7,6 @@ import errno
 import gc
 import socket
 import tracemalloc
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,13 +16,16 @@ from raftdjango.api.authentication import StaffAuthentication
 from raftdjango.client.consistency_scopes import in_force
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.batches import encode_batch
+from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.http.server import HttpServer, bind
 from raftdjango.node.link.signing import PeerIdentity
-from raftdjango.node.link.transport import copy_path, messages_path
+from raftdjango.node.link.transport import messages_path
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller, refusal, still_serves, with_node
 from tests.api.nodes import GROUP, Node, make_node, running
 from tests.waiting import TIMEOUT_S, await_until
+
+COPY_PATH = f"/raft/v1/{GROUP}/copy"
 
 
 class TestMessages:
@@ -86,7 +88,7 @@ class TestMessages:
 
     def test_a_copy_is_for_signed_members_alone(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            body, path = Batch(copy=CopyPart()).SerializeToString(), copy_path(GROUP)
+            body, path = Batch(copy=CopyPart()).SerializeToString(), COPY_PATH
             for signature, code in [("", "unsigned"), (n1.sign(body), "bad_signature")]:
                 headers = {"Content-Type": PROTOBUF, "Authorization": signature}
                 response = requests.post(
@@ -98,13 +100,16 @@ class TestMessages:
 
     def test_pieces_of_a_file_do_not_stay_in_memory(self) -> None:
         """A raftnode rarely collects garbage, so no reference cycle may hold the pieces."""
-        size, path = 1 << 20, copy_path(GROUP)
+        size, path = 1 << 20, COPY_PATH
+
+        async def answer(call: Upload, caller: PeerIdentity) -> CopyPart:
+            return CopyPart(data=bytes(size))
 
         def scenario(n2: Node, n1: Caller) -> None:
-            n2.group.copies = SimpleNamespace(part=lambda asked: CopyPart(data=bytes(size)))  # type: ignore[attr-defined]
+            n2.group.handlers[Upload] = answer
 
             def exchange() -> None:
-                body = Batch(copy=CopyPart(data=bytes(size))).SerializeToString()
+                body = Batch(copy=CopyPart(until_ms=1, data=bytes(size))).SerializeToString()
                 headers = {"Content-Type": PROTOBUF, "Authorization": n1.sign(body, path)}
                 response = requests.post(
                     n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S
@@ -174,7 +179,7 @@ class TestMessages:
 
     def test_the_leader_is_named(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            n2.group.facts = {"leader": "n3"}
+            n2.group.leader = "n3@0102"
             assert n1.post(b"\xff" * 9).json()["leader"] == "n3"
 
         with_node(scenario)
@@ -186,7 +191,7 @@ class TestBinding:
             port = taken.getsockname()[1]
             node = make_node("n1", listen=f"127.0.0.1:{port}")
             with pytest.raises(StartRefused, match=f"127.0.0.1:{port}: the port is in use"):
-                asyncio.run(HttpServer(node).start())
+                asyncio.run(HttpServer(node.settings, node).start())
 
     def test_without_a_secret_only_loopback(self) -> None:
         with pytest.raises(StartRefused, match="SECRET"):

@@ -22,7 +22,7 @@ from raftdjango.node.link.signing import frame_keys
 from raftdjango.node.link.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from tests.api.callers import HEARTBEAT, PATH, PROTOBUF, Caller
-from tests.api.nodes import Node, make_node, running
+from tests.api.nodes import Node, make_node, nowhere, running
 from tests.waiting import TIMEOUT_S, await_until
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def on_stream(scenario: Callable[[Node, Peer], Awaitable[None]], **settings: Any
     async def main() -> None:
         n2 = make_node("n2", **settings)
         await n2.listen()
-        await n2.join({"n1": "http://127.0.0.1:9", "n2": n2.url})
+        await n2.join({"n1": nowhere(), "n2": n2.url})
         peer = Peer(n2)
         try:
             assert (await peer.open()).status == 101
@@ -261,8 +261,9 @@ def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened
         n1, n2 = make_node("n1"), make_node("n2")
         await n1.listen()
         await n2.listen()
-        await n1.join({"n1": n1.url, "n2": "http://127.0.0.1:9"})
-        await n2.join({"n1": n1.url, "n2": "http://127.0.0.1:9"})
+        urls = {"n1": n1.url, "n2": nowhere()}
+        await n1.join(urls)
+        await n2.join(urls)
         try:
             link = n1.transport._links["n2"]
             await await_until(
@@ -300,7 +301,7 @@ def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch)
     async def main() -> None:
         n1 = make_node("n1")
         await n1.listen()
-        await n1.join({"n1": n1.url, "n2": "http://127.0.0.1:9"})
+        await n1.join({"n1": n1.url, "n2": nowhere()})
         try:
             beats = [Heartbeat(1, "n1", 0, n) for n in range(12)]
             for beat in beats:

@@ -23,7 +23,7 @@ from raftdjango.node.link.client import Peer
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.link.transport import Transport
 from raftdjango.wire.peer_pb2 import MemberFacts
-from tests.api.nodes import make_node, running
+from tests.api.nodes import make_node, nowhere, running
 from tests.api.test_roster import bind
 from tests.harness import free_ports
 from tests.waiting import await_until
@@ -126,8 +126,7 @@ def test_an_unreachable_peer_costs_one_line_and_no_memory(caplog: pytest.LogCapt
     async def main() -> None:
         n1 = make_node("n1", heartbeat_ms=5)
         await n1.listen()
-        nowhere = f"http://127.0.0.1:{free_ports(1)[0]}"
-        await n1.join({"n1": n1.url, "n2": nowhere})
+        await n1.join({"n1": n1.url, "n2": nowhere()})
         try:
             for sequence in range(1000):
                 n1.transport.send("n2", heartbeat(sequence))
@@ -254,6 +253,8 @@ def test_forming_is_asked_before_anything_reaches_the_node() -> None:
 
 
 def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None:
+    n3_url = nowhere()
+
     def warnings() -> list[str]:
         return [text for text in caplog.messages if "Make them equal" in text]
 
@@ -263,7 +264,7 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
         await n2.listen()
         urls = {"n1": n1.url, "n2": n2.url}
         await n1.join(urls)
-        await n2.join({**urls, "n3": "http://127.0.0.1:9"})
+        await n2.join({**urls, "n3": n3_url})
         try:
             n1.transport.send("n2", heartbeat())
             await await_until(lambda: n1.group.lost, "undelivered items")
@@ -278,7 +279,7 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
     assert len(warnings()) == 4, (
         "each side's log names both lists, once as the caller and once as the called"
     )
-    assert all("n3: http://127.0.0.1:9" in text and "n1: http" in text for text in warnings())
+    assert all(f"n3: {n3_url}" in text and "n1: http" in text for text in warnings())
 
 
 def test_one_secretless_pair_on_loopback() -> None:
@@ -317,7 +318,7 @@ def test_nothing_of_a_wiped_node_is_believed_in_an_answer_either() -> None:
             n1.transport.send("n2", RequestVote(1, "n1", 0, 0))
             await await_until(lambda: n2.group.items, "the items")
             await await_until(
-                lambda: n1.transport._links["n2"].refused == "other_incarnation", "the refusal"
+                lambda: "other_incarnation" in n1.transport._refusals.values(), "the refusal"
             )
             assert not n1.group.items
 
@@ -372,15 +373,12 @@ def test_many_groups_call_a_peer_in_turns(monkeypatch: pytest.MonkeyPatch) -> No
         node, turns = make_node("n1"), links.ConnectionTurns()
         nodes = {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"}
         rosters = [Roster(f"shard_{n}", "n1", nodes, bytes(16)) for n in range(20)]
-        transports = [
-            Transport(node.settings, r.group, "n1", roster=r, receiver=node.group, turns=turns)
-            for r in rosters
-        ]
+        transports = [Transport(node.settings, r, node.group, turns=turns) for r in rosters]
         for each in transports:
-            await each.start()
+            each.start()
         await await_until(lambda: len(at_once) == 40, "a call of each lane")
         for each in transports:
-            await each.stop()
+            each.stop()
 
     monkeypatch.setattr(links, "open_stream", time_out)
     asyncio.run(main())

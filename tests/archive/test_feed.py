@@ -13,9 +13,11 @@ from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Applier, Gate, open_database
 from raftdjango.entries import Barrier, Command, KeyLease, encode_command
 from raftdjango.node.archiving import feed as feed_module
-from raftdjango.node.archiving.feed import Feed, FeedGap
+from raftdjango.node.archiving.applied import FeedGap
+from raftdjango.node.archiving.feed import Feed, remove_notes
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.database.applier_runner import AppliedBatch, log_entries
+from raftdjango.node.problems import Kind, Problems
 from raftdjango.system_tables.schema import stored_outcome
 
 REJECTED = {6: "it never ends"}
@@ -40,7 +42,7 @@ class Node:
         self.applier.gate = Gate(REJECTED)
         self.restart()
 
-    def restart(self, *, has_reader=True, is_from_copy=False):
+    def restart(self):
         """Begin a new feed, as after a kill."""
         self.close_feed()
         self.state = SimpleNamespace(
@@ -48,12 +50,16 @@ class Node:
             applied_index=self.applier.state.applied_index,
             term=1,
             has_caught_up=True,
-            is_from_copy=is_from_copy,
-            disk_low="",
+            folder=self.folder,
+            problems=Problems(),
+            opened=SimpleNamespace(
+                store=self.log,
+                connection=self.connection,
+                applier=self.applier,
+                rejections=SimpleNamespace(rejected=REJECTED),
+            ),
         )
-        self.feed = Feed(self.state, self.log, self.folder, rejected=lambda: REJECTED)
-        self.reader = self.feed.register("the archive") if has_reader else None
-        self.feed.start(self.connection, self.applier.state)
+        self.feed = Feed(self.state)
 
     def close_feed(self):
         if hasattr(self, "feed"):
@@ -142,7 +148,9 @@ def test_doubtful_notes_are_dropped_and_the_feed_goes_on(node, tmp_path, why):
         with closing(sqlite3.connect(tmp_path / "feed.sqlite3", isolation_level=None)) as notes:
             notes.execute("UPDATE notes SET crc = crc + 1")
     elif why == "copy":
-        node.restart(is_from_copy=True)
+        node.close_feed()
+        remove_notes(tmp_path)
+        node.restart()
     else:
         node.feed.forget()
     with pytest.raises(FeedGap):
@@ -151,27 +159,26 @@ def test_doubtful_notes_are_dropped_and_the_feed_goes_on(node, tmp_path, why):
     assert (node.outcomes(6), node.feed.first_index) == ([(True, True, "")], 7)
 
 
-def test_the_log_is_kept_for_a_reader_within_a_bound(node, monkeypatch, caplog):
+def test_the_log_is_kept_for_the_archive_within_a_bound(node, monkeypatch, caplog):
     node.apply(*COMMANDS)
-    node.reader.index = 2
+    node.feed.read_index = 2
     assert node.feed.unneeded_index(6) == 2
     monkeypatch.setattr(feed_module, "LOG_COMPACT_BYTES", 1)
-    node.state.disk_low = "nearly full"
+    node.state.problems[Kind.DISK_LOW] = "nearly full"
     assert [node.feed.unneeded_index(6) for _ in range(2)] == [6, 6]
     assert caplog.text.count("the archive has not read") == 1
-    node.state.disk_low = ""
+    node.state.problems[Kind.DISK_LOW] = ""
     assert node.feed.unneeded_index(6) == 2
     monkeypatch.setattr(feed_module, "FEED_KEPT_BYTES", 1)
     assert node.feed.unneeded_index(6) == 6
 
 
-def test_without_a_reader_nothing_is_kept(node, tmp_path):
+def test_removed_notes_leave_no_file(node, tmp_path):
     node.apply(None)
     node.outcomes()
-    node.restart(has_reader=False)
-    node.apply(*COMMANDS)
-    node.feed.catch_up()
-    assert (node.feed.unneeded_index(7), list(tmp_path.glob("feed*"))) == (7, [])
+    assert list(tmp_path.glob("feed*"))
+    remove_notes(tmp_path)
+    assert not list(tmp_path.glob("feed*"))
 
 
 def test_times_are_those_of_the_commit_by_this_clock():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import shutil
 import signal
 import sqlite3
@@ -107,6 +108,31 @@ def test_one_node_archives_a_restore_its_last_write_and_a_disk_that_was_put_back
         former, present = archive.timelines()
         assert (former.latest().index, present.name[-2:]) == (end, "-2")
         cluster.assert_quiet_logs()
+
+
+def test_a_node_drops_its_verdicts_with_its_database_and_keeps_none_without_an_archive(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, size=2, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.own_settings = {name: {"ARCHIVE": str(folder)} for name in cluster.names}
+        cluster.start_and_migrate()
+        cluster.assert_equal()
+        assert cluster.stop("n2") == 0
+        notes = cluster.data_dir("n2") / "default" / "feed.sqlite3"
+        with notes.open("rb") as former:
+            cluster.database("n2").unlink()
+            cluster.start("n2")
+            cluster.await_ready("n2")
+            assert os.fstat(former.fileno()).st_nlink == 0
+        cluster.worker("n2").call("create_item", "noted")
+        wait_until(notes.exists, "new notes")
+
+        assert cluster.stop("n2") == 0
+        cluster.own_settings["n2"] = {}
+        cluster.start("n2")
+        cluster.await_ready("n2")
+        cluster.worker("n2").call("create_item", "not noted")
+        assert cluster.stop("n2") == 0
+        assert not list(notes.parent.glob("feed*"))
 
 
 @pytest.mark.slow

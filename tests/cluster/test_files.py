@@ -6,6 +6,7 @@ three members with equal databases.
 
 from __future__ import annotations
 
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -148,7 +149,7 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
 
     done = raftctl(cluster, here, *restore, "--yes")
     assert done.returncode == 0, done.stderr
-    assert f"{away}: does not answer. It will take another member's copy." in done.stdout
+    assert re.search(rf"{away}: not reachable .*. It will take another member.s copy.", done.stdout)
     # The same connections go on.
     assert set(worker.call("items", "put")) == {"put-kept", "put-removed"}
     assert worker.call("create_item", "put-new") > late

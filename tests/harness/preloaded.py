@@ -27,7 +27,7 @@ import uvloop
 import raftdjango.backends.sqlite3.base
 import raftdjango.management.commands.raftnode
 import raftdjango.middleware
-import raftdjango.node.process
-import raftdjango.node.replica.process
+import raftdjango.node.member
+import raftdjango.node.replica.node
 
 gc.freeze()  # Otherwise the garbage collector of each forked process would scan all of this.

@@ -111,7 +111,9 @@ def test_names_of_the_code_exist(page: Path) -> None:
     for name, file in re.findall(r"`([\w.]+)` \(`([\w/]+/\w+\.py)`\)", text):
         code = source(file).read_text()
         for part in name.split("."):
-            assert re.search(rf"^\s*(class|def) {part}\b", code, re.MULTILINE), f"{name} ({file})"
+            assert re.search(rf"^\s*(class|def|async def) {part}\b", code, re.MULTILINE), (
+                f"{name} ({file})"
+            )
     for place in re.findall(r"`((?:\w+/)+(?:\w+\.(?:py|proto))?)`", text):
         assert source(place).exists(), place
 

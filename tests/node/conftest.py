@@ -1,12 +1,15 @@
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from raftdjango.node.raft import compaction
 from tests.node.nodes import make_table
 from tests.node.one_node import OneNode
+from tests.simulated_nodes.clockwork import Loop
 from tests.simulated_nodes.cluster import Cluster
-from tests.simulated_nodes.stand_ins import SEGMENT_BYTES
+from tests.simulated_nodes.stand_ins import SEGMENT_BYTES, installed
 
 
 @pytest.fixture
@@ -16,6 +19,14 @@ def cluster():
         cluster.version = make_table(cluster.form().client("n1"))
         cluster.settle()
         yield cluster
+
+
+@pytest.fixture
+def loop():
+    """The simulator's event loop, clock and threads, which run while the test sleeps or waits."""
+    with installed(random.Random(0)), Loop(0) as loop:
+        loop.now_s = 100.5  # A sleep of whole seconds then does not end just as a timer is due.
+        yield loop
 
 
 @pytest.fixture

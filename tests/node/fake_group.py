@@ -9,6 +9,7 @@ from typing import Any
 from raftdjango.applier import Applied
 from raftdjango.entries import Verdict, VerdictKind
 from raftdjango.node.database.applier_runner import AppliedBatch
+from raftdjango.node.problems import Problems
 from raftdjango.node.raft.proposals.pending import Proposals
 from raftdjango.wire.placement import NotAppended, Placement
 
@@ -21,7 +22,7 @@ class FakeGroup:
         self.leader: str | None = None
         self.term = 1
         self.applied_index = self.commit_index = 0
-        self.yields = self.looks_around = ""
+        self.problems = Problems()
         self.time = 100.0
         self.appended: list[bytes] = []
         self.forwarded: list[tuple[str, bytes]] = []

@@ -2,8 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
+
+from tests.waiting import TIMEOUT_S
+
+
+def finish(work):
+    """Run the fixture `loop` until a coroutine or a task has ended, and return its result."""
+    task = asyncio.ensure_future(work)
+    assert task.get_loop().run(task.done, TIMEOUT_S), "it does not end"
+    return task.result()
 
 
 class Loop:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole, VerdictKind
-from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.node.link.remote import Caller
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member
 from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until, wait_while
@@ -75,10 +75,10 @@ def transfer(cluster, name):
 
 
 def ask(cluster, name, request, *, through="n1"):
-    """Send a `CopyPart` to a machine, as `raftctl` does on another one. Return the answer."""
+    """Make a call to a machine, as `raftctl` does on another one. Return the answer."""
     settings = cluster.settings(name)
-    clients = CopyClients(cluster.settings(through), GROUP)
-    with closing(clients.to(settings.node_id, [settings.url])) as client:
+    caller = Caller.of_machine(cluster.settings(through), GROUP)
+    with caller.member(settings.node_id, settings.url) as client:
         return cluster[through].process.run(cluster.begin, client.ask, request).result()
 
 

@@ -14,7 +14,7 @@ from typing import Any, Self
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
 from raftdjango.entries import LEVEL
-from raftdjango.node.process import RaftNode
+from raftdjango.node.member import RaftNode
 from tests.harness import free_ports
 from tests.node.nodes import GROUP
 from tests.waiting import TIMEOUT_S, wait_until
@@ -68,7 +68,7 @@ class OneNode:
         async def stop(node: RaftNode) -> None:
             node.request_stop()
             node.request_stop()
-            await node.stop()
+            await node.run()
 
         if self._node is not None:
             node, self._node = self._node, None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,44 +11,39 @@ from raftdjango.node.status.activity import last_hour, meter
 from raftdjango.node.status.activity.exchange import STALE_S, ActivityExchange
 from raftdjango.ops.activity import Activity, activity_of
 from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
+from tests.node.states import member_state
+from tests.simulated_nodes.clockwork import sleep
 
 
 class Machines:
     """Two nodes on one clock. The test plays their workers, and the leader's grants."""
 
-    def __init__(self) -> None:
-        self.time, self.sent, self.lag = 100.0, 0, 0
+    def __init__(self, loop) -> None:
+        self.loop, self.sent, self.lag = loop, 0, 0
         self.is_connected = True
         self.revoked: set[bytes] = set()
         self.states = {name: self._state(name) for name in ("n1", "n2")}
         self.nodes = {name: self.exchange(name) for name in self.states}
         self.meter = self.nodes["n1"].meter
 
-    def _state(self, name: str) -> Any:
-        return SimpleNamespace(
-            node_id=name,
-            machine=name,
-            now=lambda: self.time,
-            term=1,
-            leader="n1",
-            leaderless_since=None,
-            is_read_only=False,
-            has_caught_up=False,
-        )
+    @property
+    def time(self) -> float:
+        return self.loop.now_s
 
-    def exchange(self, name: str) -> ActivityExchange:
+    def _state(self, name: str) -> Any:
         def send(to: str, activity: Any) -> None:
             self.sent += 1
             if self.is_connected:
+                self.states[to].peers.note(name, activity)
                 self.nodes[to].receive(name, activity)
 
-        return ActivityExchange(
-            self.states[name],
-            self,  # type: ignore[arg-type]
-            peers=lambda: self.states,
-            send=send,
-            status=lambda: {"members": [{"lag": None}, {"lag": self.lag}]},
-        )
+        state = member_state(name)
+        state.term, state.leader, state.leaderless_since = 1, "n1", None
+        state.transport.send = send
+        return state
+
+    def exchange(self, name: str, former: ActivityExchange | None = None) -> ActivityExchange:
+        return ActivityExchange(self.states[name], self, former)
 
     def __contains__(self, token: bytes) -> bool:
         return token not in self.revoked
@@ -59,8 +53,9 @@ class Machines:
 
     def run(self, seconds: float, step_s: float = 0.25) -> None:
         for _ in range(round(seconds / step_s)):
-            self.time += step_s
+            sleep(step_s)
             for node in self.nodes.values():
+                node.note_lags({"members": [{"lag": None}, {"lag": self.lag}]})
                 node.tick()
 
     def ask(self, caller: str, **fields: Any) -> None:
@@ -74,7 +69,7 @@ class Machines:
     def hold(self, caller: str, seconds: float = 0.0) -> None:
         self.ask(caller)
         self.answer(caller, granted=True)
-        self.time += seconds
+        sleep(seconds)
         self.meter.on_end(caller.encode())
 
     def seen(self, name: str = "n2") -> Activity:
@@ -84,8 +79,8 @@ class Machines:
 
 
 @pytest.fixture
-def machines() -> Machines:
-    return Machines()
+def machines(loop) -> Machines:
+    return Machines(loop)
 
 
 def test_all_machines_have_the_same_figures(machines: Machines) -> None:
@@ -170,12 +165,12 @@ def test_everything_is_forgotten_after_an_hour(machines: Machines) -> None:
     machines.hold("a", 1)
     machines.meter.on_commit(machines.time)
     machines.run(1)
-    machines.time += 3000
+    sleep(3000)
     assert (sum(each.writes for each in machines.seen().points), *machines.seen().callers) == (
         1,
         "a",
     )
-    machines.time += 600
+    sleep(600)
     assert (sum(each.writes for each in machines.seen().points), *machines.seen().callers) == (0,)
 
 
@@ -183,8 +178,7 @@ def test_elections_and_outages_outlast_a_reopened_group(machines: Machines) -> N
     state, node = machines.states["n2"], machines.nodes["n2"]
     for state.term, state.leader in [(1, "n1"), (2, None), (3, None), (3, "n2"), (3, "n2")]:
         node.on_leader()
-    machines.nodes["n2"] = machines.exchange("n2")
-    machines.nodes["n2"].continue_from(node)
+    machines.nodes["n2"] = machines.exchange("n2", node)
     machines.nodes["n2"].on_leader()
     machines.run(10)
     assert machines.nodes["n2"].meter.totals.facts()["elections"] == 1

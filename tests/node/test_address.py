@@ -13,7 +13,7 @@ from raftdjango.conf import Settings
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.http.address import check_address
 from raftdjango.node.link.http.server import bind
-from raftdjango.node.process import RaftNode
+from raftdjango.node.member import RaftNode
 
 NAMES = {f"n{n}": f"http://app{n}:7001" for n in (1, 2, 3)}
 ELSEWHERE = {"app2": ["192.0.2.2"], "app3": ["192.0.2.3"]}

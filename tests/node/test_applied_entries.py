@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
@@ -11,9 +10,10 @@ from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
 from raftdjango.entries import Barrier, Command, Reject, encode_command
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.node.archiving.feed import FeedGap
+from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.node.replica.applied import TAIL_BYTES, LogEntries, Tail
+from tests.node.states import member_state
 
 MEBIBYTE = bytes(1024 * 1024)
 
@@ -22,7 +22,9 @@ def test_a_member_that_a_copy_took_past_a_rejected_entry_still_marks_it() -> Non
     log, bodies = MemoryLog(), [Barrier(), Barrier(), Reject(2, "it never ends")]
     commands = [encode_command(Command(bytes([n]) * 24, 9, body)) for n, body in enumerate(bodies)]
     log.append(None, [Entry(n, 1, EntryKind.COMMAND, 1, c) for n, c in enumerate(commands, 1)])
-    entries = LogEntries(SimpleNamespace(applied_index=3), log, dict)
+    state = member_state(log=log)
+    state.applied_index = 3
+    entries = LogEntries(state)
     asyncio.run(entries.begin_after(1))
     assert [each.rejection for each in entries.read(1)] == ["it never ends", ""]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
@@ -73,12 +74,14 @@ class Applying:
         self.applier = Applier(self.clock)
         self.reported: list[int] = []
         self.faults: list = []
+        self.owner = SimpleNamespace(
+            on_applied=self.on_applied, on_applier_fault=self.faults.append
+        )
         self.runner = ApplierRunner(
             self.applier,
             self.loop,
+            self.owner,
             members=lambda: (),
-            on_applied=self.on_applied,
-            on_fault=self.faults.append,
             name="apply",
             now=self.clock,
         )
@@ -164,7 +167,7 @@ def test_what_cannot_be_told_stops_it_for_good(applying, data):
     def broken(batch) -> None:
         raise OSError("no room for the identity")
 
-    applying.runner._on_applied = broken
+    applying.owner.on_applied = broken
     applying.applier.gate.set()
     applying.put(1, data=data)
     wait_until(lambda: applying.loop.run() or applying.faults, "the fault")
@@ -292,7 +295,7 @@ def test_a_verdict_that_comes_while_others_are_told_is_told_too(applying):
             done, applying.runner._done = applying.runner._done, Late(applying)
             assert not done
 
-    applying.runner._on_applied = more
+    applying.owner.on_applied = more
     applying.loop.run()
     applying.loop.run()
     assert applying.reported == [1, 2]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from raftdjango.applier import Applied
@@ -13,7 +15,7 @@ from raftdjango.node.raft.reads import BarrierReads
 class Rounds:
     def __init__(self) -> None:
         self.begun: list = []
-        self.reads = BarrierReads(self, cluster_time_ms=lambda: 0, now=lambda: 0.0)
+        self.reads = BarrierReads(SimpleNamespace(cluster_time_ms=lambda: 0, now=lambda: 0.0), self)
 
     def submit(self, proposal_id, command, *, deadline, settled):
         assert decode_command(command).body == Barrier()

@@ -163,4 +163,4 @@ def test_strays_disturb_no_member(cluster):
     cluster.start("n2").await_ready("n2")
     write(cluster, cluster.client("n2"), 3)
     assert [row["member"] for row in cluster.status("n1")["members"]] == ["n1", "n2", "n3"]
-    assert not cluster["copy"].has_started
+    assert cluster.status("copy")["members"] == []

@@ -13,7 +13,7 @@ import pytest
 from raftcore.status import MemberStatus
 from raftdjango.entries import VerdictKind
 from raftdjango.node.limits import AWAY_MS
-from raftdjango.node.members import levels
+from raftdjango.node.members import facts
 from raftdjango.node.raft import compaction
 from raftdjango.ops.status import remarks
 from tests.node.nodes import NODE_TIMEOUT_S, make_table
@@ -153,7 +153,7 @@ def test_not_before_all_first_members_have_run():
 
 
 def test_not_before_all_members_can_take_copies(monkeypatch):
-    monkeypatch.setattr(levels, "LEVEL", 1)
+    monkeypatch.setattr(facts, "LEVEL", 1)
     with Cluster(3) as cluster:
         cluster.start().leader()
         cluster.version = make_table(cluster.client("n1"))
@@ -161,7 +161,7 @@ def test_not_before_all_members_can_take_copies(monkeypatch):
         notes.write(2 * ENOUGH)
         cluster.pass_time(3)
         assert all(first_index(cluster, name) == 1 for name in cluster.names)
-        monkeypatch.setattr(levels, "LEVEL", 2)
+        monkeypatch.setattr(facts, "LEVEL", 2)
         notes.write()
         await_compaction(cluster)
 
@@ -182,10 +182,8 @@ def test_what_a_member_lacks_is_kept_unless_it_is_away(match_index, silent_ms, l
     """Of entries of which 128 are as much as is kept."""
     size = compaction.LOG_KEPT_BYTES // 128
     store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
-    nothing: Any = None
-    found = compaction.LogCompactor(
-        nothing, store, sync_database=nothing, touch=nothing, on_failure=nothing
-    )
+    state: Any = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
+    found = compaction.LogCompactor(state, None, on_failure=None)
     members = (
         MemberStatus("n1", True, 100, 0),
         MemberStatus("n2", True, 95, 10),

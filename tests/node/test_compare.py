@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
-from collections.abc import Callable
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from raftcore.types import Role
-from raftdjango.conf import Settings
-from raftdjango.node.database import comparing as compare
-from raftdjango.node.database.comparing import Verifier, diverging_tables
+from raftdjango.applier import open_database
+from raftdjango.entries import RESTORE_LEVEL
+from raftdjango.node.database import comparing
+from raftdjango.node.database.comparing import RETRY_S, digests_of, diverging_tables
+from raftdjango.node.database.copies import Copies
 from raftdjango.node.database.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.node.link.calls import Declined, GetChunk, GetDigests
+from raftdjango.node.link.roster import Roster
+from raftdjango.node.members.majority import HOUR_MS, MemberComparer
+from raftdjango.node.problems import Blocks, Kind
+from raftdjango.system_tables.members import MemberRow
+from tests.node.loops import finish
+from tests.node.states import answer_calls, member_state
+from tests.simulated_nodes.clockwork import sleep
 
 SAME, OTHER = {"a": "1", "b": "2"}, {"a": "1", "b": "3"}
 
@@ -40,81 +49,85 @@ def test_the_odd_one(mine: Any, said: Any, suspect: bool, odd: list[str]) -> Non
 
 
 class Compared:
-    """A node's comparisons, with what they have had done. `again` is the node after a restart."""
+    """The comparisons of n1, and what they have had done. The test plays its applier and peers."""
 
     def __init__(self, folder: Path, **settings: Any) -> None:
-        self.folder = folder
-        self.settings = Settings(node_id="n1", data_dir=folder / "raft", **settings)
-        self.later: list[Any] = []
-        self.group = SimpleNamespace(
-            name="default",
-            machine="n1",
-            level=4,
-            role=Role.LEADER,
-            applier_fault="",
-            damage="",
-            cluster_time_ms=lambda: self.now_ms,
-            left=[],
-            copied=[],
-            proposed=[],
-            opened=[],
-        )
-        self.roster = SimpleNamespace(
-            members={"n1": 0, "n2": 0}, addresses=lambda name: (), is_left_out=False
-        )
+        self.folder, self.settings = folder, settings
+        self.proposed: list[Any] = []
+        self.left: list[str] = []
+        """Why the node has left service, each time."""
         self.now_ms = 1000
-        self.again()
+        with closing(open_database(folder / "db")) as connection:
+            connection.execute("CREATE TABLE shop_item (name)")
+            self.digests = digests_of(connection, lambda: None)
+        self._open()
 
-    def again(self) -> Verifier:
+    def _open(self) -> None:
+        self.state = state = member_state(
+            "n1", ("n1", "n2", "n3"), folder=self.folder, **self.settings
+        )
+        state.folder.mkdir(exist_ok=True)
+        state.role, state.level, state.applied_index = Role.LEADER, RESTORE_LEVEL, 4
+        state.cluster_time_ms = lambda: self.now_ms
+        state.problems.on_leaving_service = lambda problem: self.left.append(problem.text)
         self.applier = SimpleNamespace(state=SimpleNamespace(applied_index=4, time_ms=self.now_ms))
-        opened: Any = SimpleNamespace(
-            applier=self.applier,
-            database=self.folder / "db",
-            group_dir=self.folder,
-            settings=self.settings,
-            roster=self.roster,
+        self.comparer = MemberComparer(
+            state,
+            SimpleNamespace(applier=self.applier),
+            mock.Mock(),
+            SimpleNamespace(submit_own=self.proposed.append),
         )
-        self.verifier = Verifier(
-            self.group,
-            opened,
-            SimpleNamespace(submit_own=self.group.proposed.append),
-            leave_service=self.group.left.append,
-            fetch_snapshot=lambda: self.group.copied.append(self.now_ms),
-            reopen=lambda: self.group.opened.append(self.now_ms),
-            on_damage=self.group.left.append,
-        )
-        self.verifier.start()
-        return self.verifier
+        state.tasks.start(self.comparer.run())
+        sleep(0)
 
-    def call_later(self, delay_s: float, call: Any) -> Any:
-        self.later.append(call)
-        return SimpleNamespace(cancel=lambda: None)
+    def restart(self) -> None:
+        finish(self.state.tasks.close())
+        self._open()
+
+    def write_by_hand(self) -> None:
+        self.applier.on_foreign_write()
+        sleep(0)
+
+    def compare(self, index: int, peers: str = "agree") -> None:
+        """Apply a `Compare` entry, at which the peers "agree", "differ" or "are down"."""
+
+        async def answer(name: str, call: GetDigests) -> dict[str, str]:
+            if peers == "are down":
+                raise ConnectionRefusedError
+            return self.digests | ({"shop_item": "other"} if peers == "differ" else {})
+
+        answer_calls(self.state, answer)
+        results = []
+        self.comparer.on_comparison = lambda index, is_equal: results.append(is_equal)
+        self.applier.on_compare(index)
+        finish(asyncio.wrap_future(*results))
+
+    def remove_peers(self) -> None:
+        self.state.roster.set_members([MemberRow("n1", "http://n1", b"1")])
+
+    def told(self, index: int) -> dict[str, str] | None:
+        """Return what a peer gets that asks for the digests as of an entry."""
+        return finish(self.comparer.handlers()[GetDigests](GetDigests(index), None))
 
     def refusal(self) -> str:
-        """Why another node gets no copy of this one's database."""
-        refused = self.verifier.answer(CopyPart(index_min=1))
-        return refused.refusal if refused else ""
+        """Return why another node gets no copy of this one's database."""
+        return self.state.problems.blocking(Blocks.COPIES)
+
+    @property
+    def takes_copy(self) -> bool:
+        return self.state.need is not None
 
 
 @pytest.fixture
-def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., Compared]:
-    def made(**settings: Any) -> Compared:
-        loop = SimpleNamespace(
-            call_soon_threadsafe=lambda call, *arguments: call(*arguments),
-            call_later=lambda delay_s, call: compared.call_later(delay_s, call),
-        )
-        monkeypatch.setattr(compare.asyncio, "get_running_loop", lambda: loop)
-        compared = Compared(tmp_path, **settings)
-        return compared
-
-    return made
+def node(loop, tmp_path: Path):
+    return lambda **settings: Compared(tmp_path, **settings)
 
 
 def test_texts_that_are_no_utf8_are_compared() -> None:
     def digests(text: str) -> Any:
         with closing(sqlite3.connect(":memory:")) as connection:
             connection.execute(f"CREATE TABLE t AS SELECT CAST(x'{text}' AS TEXT) AS v")
-            return compare.digests_of(connection, lambda: None)
+            return digests_of(connection, lambda: None)
 
     assert digests("ff") == digests("ff") != digests("fe")
 
@@ -122,150 +135,156 @@ def test_texts_that_are_no_utf8_are_compared() -> None:
 def test_a_comparison_that_failed_is_not_waited_for(node: Any) -> None:
     n, closed = node(), sqlite3.connect(":memory:")
     closed.close()
-    n.verifier._run(4, closed)
-    assert "comparison failed" in n.verifier.answer(CopyPart(compared=4)).refusal
+    with mock.patch.object(comparing, "open_snapshot", return_value=closed):
+        n.compare(4)
+    with pytest.raises(Declined, match="comparison failed"):
+        n.told(4)
 
 
 def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
     n = node()
     assert not n.refusal()
-    n.applier.on_foreign_write()
-    assert len(n.group.proposed) == 1
+    n.write_by_hand()
+    assert len(n.proposed) == 1
+    with pytest.raises(Declined, match="being compared"):
+        finish(Copies(n.state, None).read(GetChunk(b"name", 0), None))
+    # The node asks until a peer answers.
+    n.compare(3, "are down")
+    sleep(RETRY_S[0] + 1)
+    assert len(n.proposed) == 2
+    n.compare(4)  # This one is as of a time before the write.
     assert "being compared" in n.refusal()
-    # No peer answered: the node asks until one does.
-    n.later.pop()()
-    assert len(n.group.proposed) == 2
-    # That one was of a time before.
-    n.verifier._on_compared(4, [])
-    assert n.refusal()
-    n.later.pop()()
-    assert len(n.group.proposed) == 3
-    n.verifier._on_compared(5, [])
-    n.later.pop()()
-    assert len(n.group.proposed) == 3
+    sleep(RETRY_S[0] + 1)
+    assert len(n.proposed) == 3
+    n.compare(5)
+    sleep(RETRY_S[1] + 1)
+    assert len(n.proposed) == 3
     assert not n.refusal()
-    assert not n.group.left
-    n.verifier._on_compared(6, ["shop_item"])
+    assert not n.left
+    n.compare(6, "differ")
     assert "differs from the other nodes' in shop_item; have it take" in n.refusal()
-    assert n.group.left == [n.verifier.differs]
-    assert not n.group.copied
+    assert n.left == [n.refusal()]
+    assert not n.takes_copy
 
 
 def test_a_write_by_hand_is_not_forgotten_before_all_releases_can_compare(node: Any) -> None:
     n = node()
-    n.group.level = 3
-    n.applier.on_foreign_write()
-    assert not n.group.proposed
+    n.state.level = RESTORE_LEVEL - 1
+    n.write_by_hand()
+    assert not n.proposed
     assert "being compared" in n.refusal()
-    n.group.level = 4
-    n.later.pop()()
-    assert len(n.group.proposed) == 1
+    n.state.level = RESTORE_LEVEL
+    sleep(RETRY_S[0])
+    assert len(n.proposed) == 1
 
 
 def test_an_only_node_is_right(node: Any) -> None:
     n = node()
-    n.applier.on_foreign_write()
-    del n.roster.members["n2"]
-    assert n.verifier._compare(5, SAME) == []
+    n.write_by_hand()
+    assert n.refusal()
+    n.remove_peers()
+    n.compare(5, "differ")
+    assert not n.refusal()
 
 
 def test_a_restart_forgets_nothing(node: Any) -> None:
     n = node()
-    n.applier.on_foreign_write()
-    n.again()
-    assert len(n.group.proposed) == 2
+    n.write_by_hand()
+    n.restart()
+    assert len(n.proposed) == 2
     assert "being compared" in n.refusal()
-    n.verifier._on_compared(6, ["shop_item"])
-    n.again()
-    assert len(n.group.left) == 2
+    n.compare(6, "differ")
+    n.restart()
+    assert len(n.left) == 2
     assert "in shop_item" in n.refusal()
     # The node that gave the copy may have been wrong as well.
-    mark_replaced(n.folder)
-    n.again()
-    assert len(n.group.left) == 2
-    assert len(n.group.proposed) == 3
-    n.verifier._on_compared(7, [])
-    n.again()
+    mark_replaced(n.state.folder)
+    n.restart()
+    assert len(n.left) == 2
+    assert len(n.proposed) == 3
+    n.compare(7)
+    n.restart()
     assert not n.refusal()
 
 
 def test_a_node_out_of_service_that_a_restore_has_made_equal_is_back(node: Any) -> None:
     n = node()
-    n.verifier._on_compared(6, ["shop_item"])
-    assert not n.group.opened
-    n.verifier._on_compared(7, [])
-    assert n.group.opened
-    n.again()
+    n.compare(6, "differ")
+    assert not n.state.must_reopen.is_set()
+    n.compare(7)
+    assert n.state.must_reopen.is_set()
+    assert not n.takes_copy
+    n.restart()
     assert not n.refusal()
 
 
 def test_copies_are_taken_by_itself_until_they_do_not_help(node: Any) -> None:
     n = node(auto_resync=True)
-    for copies in range(1, COPIES_MAX + 1):
-        n.verifier._on_compared(6, ["shop_item"])
-        # That one took its digests before.
-        n.verifier._on_compared(7, ["shop_item"])
-        assert len(n.group.copied) == copies
+    for _ in range(COPIES_MAX):
+        assert not n.takes_copy
+        n.compare(6, "differ")
+        n.compare(7, "differ")  # This one has read the same database, so it does not count.
+        assert n.takes_copy
         assert "takes another's copy" in n.refusal()
-        n.again()  # Before the copy was here: it takes one anew, which does not count.
-        assert n.group.copied.pop()
-        mark_replaced(n.folder)
-        n.again()
-    n.verifier._on_compared(8, ["shop_item"])
-    assert len(n.group.copied) == COPIES_MAX
+        n.restart()  # Before the copy was here: it takes one anew, which does not count.
+        assert n.takes_copy
+        mark_replaced(n.state.folder)
+        n.restart()
+    n.compare(8, "differ")
+    assert not n.takes_copy
     assert f"again after {COPIES_MAX} copies" in n.refusal()
-    assert "raftctl resync" in n.group.left[-1]
+    assert "raftctl resync" in n.left[-1]
     n.now_ms += DAY_MS
-    n.again()
-    assert len(n.group.copied) == COPIES_MAX + 1
+    n.restart()
+    assert n.takes_copy
 
 
 def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
-    n = node(verify_hours=1)
-    hour_ms = 3_600_000
+    n, minute_ms = node(verify_hours=1), 60_000
 
     def due(after_ms: int) -> int:
-        """How often they were compared since, looking every second."""
-        n.group.proposed.clear()
-        for _ in range(after_ms // 1000):
-            n.now_ms += 1000
-            n.verifier.tick(n.now_ms)
-        return len(n.group.proposed)
+        """Return how many comparisons it proposes in this time, looking once a cluster minute."""
+        n.proposed.clear()
+        for _ in range(after_ms // minute_ms):
+            n.now_ms += minute_ms
+            sleep(1)
+        return len(n.proposed)
 
-    assert due(5 * hour_ms) == 5
-    n.group.role = Role.FOLLOWER
-    assert due(hour_ms) == 0
-    n.group.role = Role.LEADER
-    assert due(hour_ms - 1000) <= 1
+    assert due(5 * HOUR_MS) == 5
+    n.state.role = Role.FOLLOWER
+    assert due(HOUR_MS) == 0
+    n.state.role = Role.LEADER
+    assert due(HOUR_MS - minute_ms) <= 1
     # One that was due while all were stopped.
-    n.again()
-    n.now_ms += hour_ms
-    assert due(1000) == 1
-    n.roster.members = {"n1": 0}
-    assert due(hour_ms) == 0
-    n.settings = replace(n.settings, verify_hours=0)
-    n.roster.members = {"n1": 0, "n2": 0}
-    n.again()
-    assert due(100 * hour_ms) == 0
+    n.restart()
+    n.now_ms += HOUR_MS
+    assert due(minute_ms) == 1
+    n.remove_peers()
+    assert due(HOUR_MS) == 0
+    n.settings["verify_hours"] = 0
+    n.restart()
+    assert due(100 * HOUR_MS) == 0
 
 
 def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
     n = node()
-
-    def told(index: int) -> Any:
-        return n.verifier.answer(CopyPart(compared=index))
-
-    assert told(5) == CopyPart()
-    n.verifier._digests[4] = SAME
-    assert told(4).data
-    n.applier.state.applied_index = 6
-    assert "no comparison at entry 5" in told(5).refusal
+    assert n.told(5) is None
+    n.compare(4)
+    assert n.told(4) == n.digests
+    n.state.applied_index = 6
+    with pytest.raises(Declined, match="no comparison at entry 5"):
+        n.told(5)
 
 
-def test_a_node_that_will_not_reach_the_entry_says_so(node: Callable[..., Compared]) -> None:
-    one, asked = node(), CopyPart(compared=9)
-    assert one.verifier.answer(asked) == CopyPart(), "it is only behind: ask again"
-    one.group.applier_fault = "the file is damaged"
-    assert "stopped applying: the file is damaged" in one.verifier.answer(asked).refusal
-    one.roster.is_left_out = True
-    assert "waits to be let in" in one.verifier.answer(asked).refusal
+@pytest.mark.parametrize("kind", [Kind.STOPPED_APPLYING, Kind.DAMAGED], ids=["failed", "damaged"])
+def test_a_node_that_will_not_reach_the_entry_says_so(node: Any, kind: Kind) -> None:
+    n = node()
+    assert n.told(9) is None, "it is only behind: ask again"
+    n.state.problems[kind] = "the file is damaged"
+    with pytest.raises(Declined, match="the file is damaged"):
+        n.told(9)
+    with (
+        mock.patch.object(Roster, "is_left_out", new=True),
+        pytest.raises(Declined, match="waits to be let in"),
+    ):
+        n.told(9)

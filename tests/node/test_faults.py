@@ -13,7 +13,7 @@ import pytest
 from raftdjango.applier import EnvironmentFault
 from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node.database import sqlite_lock_holder
+from raftdjango.node.database import local
 from raftdjango.node.errors import StartRefused
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table, write
 from tests.simulated_nodes.clockwork import Event
@@ -48,7 +48,7 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
 
 
 def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(node, monkeypatch):
-    monkeypatch.setattr(sqlite_lock_holder, "LOCK_WAIT_S", 0.1)
+    monkeypatch.setattr(local, "LOCK_WAIT_S", 0.1)
     client = node.client()
     proposal = command(insert(make_table(client), 1, "x"), client=client, expires_in_ms=600_000)
     with closing(sqlite3.connect(node.database, NODE_TIMEOUT_S, isolation_level=None)) as holder:

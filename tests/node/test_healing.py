@@ -14,9 +14,10 @@ from raftcore.types import Entry, EntryKind, HardState
 from raftdjango.applier import open_database
 from raftdjango.node.data_dir import open_identity
 from raftdjango.node.database import healing_history as history
-from raftdjango.node.database.aside import set_database_aside, set_log_aside
+from raftdjango.node.database.aside import set_database_aside
 from raftdjango.node.database.damage import check_file
 from raftdjango.node.errors import LogLost
+from raftdjango.node.members.successor import set_log_aside
 from raftdjango.node.raft import marks
 from raftdjango.node.raft.opening import open_log
 from tests.harness import damage
@@ -157,15 +158,14 @@ def test_a_connection_to_the_old_file_leaves_the_new_one_alone(
 def test_damage_that_keeps_coming_back_slows_healing_down(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
 
-    async def wait_for(waiting, timeout: float) -> None:
-        waiting.close()
-        pauses.append(timeout)
+    async def sleep(pause_s: float) -> None:
+        pauses.append(pause_s)
 
     async def heal_six_times() -> None:
         healings = history.HealingHistory("g", "n1")
         for _ in range(6):
-            assert await healings.pause(asyncio.Event())
+            await healings.pause()
 
-    monkeypatch.setattr(asyncio, "wait_for", wait_for)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
     asyncio.run(heal_six_times())
     assert pauses == [2, 4, 6]

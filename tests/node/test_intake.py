@@ -29,7 +29,7 @@ def core() -> Core:
 
 
 def intake_of(core: Core, *, overloaded: bool = False) -> Intake:
-    return Intake(core, command_bytes_max=100, overloaded=lambda: overloaded, now_ms=lambda: 0)
+    return Intake(core, command_bytes_max=100, overloaded=lambda: overloaded)
 
 
 def test_a_repeated_id_is_answered_with_its_place(core):

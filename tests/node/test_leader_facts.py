@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest import mock
+
+import pytest
 
 from raftcore import Role, Status
 from raftcore.status import MemberStatus
-from raftdjango.node.raft.leader_facts import LeaderFacts, facts_of, tell_members
+from raftdjango.entries import LEVEL
+from raftdjango.node.link.peers import Peers
+from raftdjango.node.members.facts import Facts
+from raftdjango.node.raft.leader_facts import facts_of, leader_facts
 from raftdjango.node.status.member import member_facts
-from raftdjango.wire.peer_pb2 import MemberFacts
+from tests.node.states import member_state
+from tests.simulated_nodes.clockwork import sleep
 
 LEADER = Status(
     node_id="n1",
@@ -38,36 +45,45 @@ FOLLOWER = replace(
 )
 
 
-def test_leader_tells_the_others() -> None:
-    told: list[tuple[str, MemberFacts]] = []
-    tell_members(LEADER, lambda to, facts: told.append((to, facts)), held=7)
+def test_leader_tells_the_others(loop) -> None:
+    state, raft = member_state("n1", ("n1", "n2", "n3")), mock.Mock()
+    state.role, state.level, state.core.status.return_value = Role.LEADER, LEVEL, LEADER
+    raft.compaction.lead.return_value = 7
+    state.tasks.start(Facts(state, raft).run())
+    sleep(0)
     expected = facts_of(LEADER)
-    expected.held = 7
+    expected.held, expected.level = 7, LEVEL
+    told = [call.args for call in state.transport.send.call_args_list]
     assert told == [("n2", expected), ("n3", expected)]
 
 
 def test_leader_believes_itself_at_once() -> None:
-    assert LeaderFacts().under(LEADER, 0) == (facts_of(LEADER), 0)
+    assert leader_facts(Peers(), LEADER) == (facts_of(LEADER), 0)
 
 
-def test_word_of_the_present_leader_ages() -> None:
-    leader_facts = LeaderFacts()
-    leader_facts.hear("n1", facts_of(LEADER), 1000)
-    assert leader_facts.under(FOLLOWER, 1300) == (facts_of(LEADER), 300)
+@pytest.fixture
+def peers(loop) -> Peers:
+    """What a follower knows that has just heard the leader."""
+    peers = Peers()
+    peers.note("n1", facts_of(LEADER))
+    return peers
 
 
-def test_word_of_another_leader_or_term_counts_no_more() -> None:
-    leader_facts = LeaderFacts()
-    leader_facts.hear("n1", facts_of(LEADER), 1000)
+def test_word_of_the_present_leader_ages(peers) -> None:
+    sleep(0.3)
+    assert leader_facts(peers, FOLLOWER) == (facts_of(LEADER), 300)
+
+
+def test_word_of_another_leader_or_term_counts_no_more(peers) -> None:
     for changes in ({"leader": None}, {"leader": "n3"}, {"term": 5}, {"leader": None, "term": 5}):
-        assert leader_facts.under(replace(FOLLOWER, **changes), 1000) is None
+        assert leader_facts(peers, replace(FOLLOWER, **changes)) is None
 
 
-def test_late_word_of_a_deposed_leader_replaces_nothing() -> None:
-    leader_facts = LeaderFacts()
-    leader_facts.hear("n1", facts_of(LEADER), 1000)
-    leader_facts.hear("n3", MemberFacts(term=3), 1100)
-    assert leader_facts.under(FOLLOWER, 1200) == (facts_of(LEADER), 200)
+def test_late_word_of_a_deposed_leader_replaces_nothing(peers) -> None:
+    sleep(0.1)
+    peers.note("n3", facts_of(replace(LEADER, node_id="n3", leader="n3", term=3)))
+    sleep(0.1)
+    assert leader_facts(peers, FOLLOWER) == (facts_of(LEADER), 200)
 
 
 def test_rows_of_a_follower() -> None:

@@ -2,47 +2,75 @@
 
 from __future__ import annotations
 
-from raftdjango.entries import LEVEL, RaiseLevel
-from raftdjango.node.members.levels import REPORT_VALID_S, Levels
+from unittest import mock
+
+from raftcore import Role, Status
+from raftcore.status import MemberStatus
+from raftdjango.entries import LEVEL
+from raftdjango.node.members.facts import FACTS_S, LEVEL_VALID_S, Facts
+from raftdjango.wire.peer_pb2 import MemberFacts
+from tests.node.states import member_state
+from tests.simulated_nodes.clockwork import sleep
+
+NAMES = "n1", "n2", "n3"
 
 
 class Leader:
-    """Stands for the state and the proposals of a leader with the peers n2 and n3."""
+    """A leader with the peers n2 and n3, whose proposals are never applied."""
 
     def __init__(self) -> None:
-        self.level, self.time = 1, 10.0
-        self.levels = Levels(self, self)
-        self._proposed: list[int] = []
+        self.state = state = member_state("n1", NAMES)
+        state.role, state.level = Role.LEADER, 1
+        members = [*state.roster.rows.values()]
+        state.roster.set_cluster(b"cluster", state.settings.nodes)
+        state.roster.set_members(members)
+        state.core.status.return_value = Status(
+            node_id="n1",
+            role=Role.LEADER,
+            term=1,
+            leader="n1",
+            commit_index=0,
+            applied_index=0,
+            last_index=0,
+            members=tuple(
+                MemberStatus(name, voter=True, match_index=0, last_contact_ms=0) for name in NAMES
+            ),
+            transferring=False,
+        )
+        self._raft = mock.Mock(**{"compaction.lead.return_value": 0})
+        state.tasks.start(Facts(state, self._raft).run())
+        sleep(0)
 
-    def now(self) -> float:
-        return self.time
-
-    def submit_own(self, body: RaiseLevel) -> None:
-        self._proposed.append(body.level)
+    def hear(self, peer: str, level: int) -> None:
+        self.state.peers.note(peer, MemberFacts(level=level))
 
     def lead(self) -> list[int]:
-        """Return the levels that the leader proposes now."""
-        self._proposed = []
-        self.levels.lead(["n2", "n3"])
-        return self._proposed
+        """Return the levels that the leader proposes in its next round."""
+        proposed: list[int] = []
+        self._raft.proposals.submit_own = lambda body: proposed.append(body.level)
+        sleep(FACTS_S)
+        return proposed
 
 
-def test_only_when_all_support_it() -> None:
+def test_only_when_all_support_it(loop) -> None:
     leader = Leader()
     assert leader.lead() == []
-    leader.levels.on_report("n2", LEVEL)
+    leader.hear("n2", LEVEL)
     assert leader.lead() == [], "n3 has reported nothing"
-    leader.levels.on_report("n3", 1)
+    leader.hear("n3", 1)
     assert leader.lead() == [], "n3 knows no higher level"
-    leader.levels.on_report("n3", LEVEL + 5)
+    leader.hear("n2", LEVEL + 5)
+    leader.hear("n3", LEVEL + 5)
     assert leader.lead() == [LEVEL], "no more than this node supports itself"
-    leader.level = LEVEL
+    leader.state.level = LEVEL
     assert leader.lead() == []
 
 
-def test_an_old_report_does_not_count() -> None:
+def test_an_old_report_does_not_count(loop) -> None:
     leader = Leader()
-    leader.levels.on_report("n2", LEVEL)
-    leader.time += REPORT_VALID_S
-    leader.levels.on_report("n3", LEVEL)
+    leader.hear("n2", LEVEL)
+    sleep(LEVEL_VALID_S)
+    leader.hear("n3", LEVEL)
     assert leader.lead() == []
+    leader.hear("n2", LEVEL)
+    assert leader.lead() == [LEVEL]

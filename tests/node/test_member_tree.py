@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 from raftdjango.node.replica.tree.member import MemberTree
+from tests.node.states import member_state
 
 
 def test_a_member_that_does_not_know_its_lag_yet_can_report() -> None:
-    tree = MemberTree(SimpleNamespace(machine="n1", now=lambda: 0.0), lambda: 1)
+    tree = MemberTree(member_state())
     row = {"id": "n1", "address": "http://n1", "lag": None, "state": "not-ready"}
     assert tree.report({"members": [row]}) == b""

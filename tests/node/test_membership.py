@@ -13,7 +13,7 @@ import pytest
 from raftdjango.entries import LEVEL, ChangeMember, MemberRole
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartRefused
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.node.link.calls import Resync
 from tests.harness import damage
 from tests.node.members import (
     ask,
@@ -131,8 +131,7 @@ def test_a_join_that_was_interrupted_goes_on():
     with formed(2) as cluster:
         machine = cluster.add("n3", joins=True)
         machine.before_io = fail
-        with pytest.raises(StartRefused, match="disk is full"):
-            cluster.start("n3")
+        assert "disk is full" in cluster.start("n3").await_end("n3")
         machine.joins, machine.before_io = False, lambda path: None
         cluster.start("n3")
         await_voters(cluster, "n1", "n2", "n3")
@@ -280,4 +279,4 @@ def test_a_machine_that_waits_to_be_let_in_refuses_a_resync(cluster):
     wipe(cluster, "n3")
     await_reason(cluster.start("n3"), "n3", "asks to be let in")
     with pytest.raises(OSError, match="it is in no cluster yet"):
-        ask(cluster, "n3", CopyPart(resync=True))
+        ask(cluster, "n3", Resync())

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import combinations, product
-from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.node.link.roster import Roster
+from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.members.other_clusters import FIRST_ANSWERS_S, REMEMBER_S, OtherClusters
 from raftdjango.node.members.precedence import describe_conflict, recovered_id, why_precedes
+from raftdjango.node.problems import Kind
 from raftdjango.node.replica.clusters import Lineage
-from raftdjango.system_tables.members import MemberRow
+from raftdjango.system_tables.schema import AppliedState
 from raftdjango.wire.peer_pb2 import ClusterFacts
+from tests.node.loops import finish
+from tests.node.states import answer_calls, member_state
+from tests.simulated_nodes.clockwork import sleep
 
 X, Y = b"x" * 16, b"y" * 16
 
@@ -64,88 +68,80 @@ def test_the_advice_spares_the_other_databases_of_the_machines() -> None:
 
 
 class Node:
-    """A member of the cluster X, with a clock and a transport that the test works."""
+    """A member of the cluster X. The test answers its calls."""
 
     def __init__(self, name: str = "a", members: str = "ab", nodes: str = "abc") -> None:
-        self.time_s = 0.0
-        self.asked: dict[str, tuple] = {}
-        self.state = SimpleNamespace(
-            name="default",
-            machine=name,
-            cluster_id=X,
-            applied_index=100,
-            leader="a",
-            has_caught_up=True,
-            wants_to_join=False,
-            now=lambda: self.time_s,
-        )
-        roster = Roster("default", name, {each: f"http://{each}" for each in nodes}, b"1")
-        roster.set_members(MemberRow(each, f"http://{each}", b"1") for each in members)
-        self.others = OtherClusters(
-            self.state,
-            roster,
-            url=f"http://{name}",
-            has_tables=lambda: True,
-            is_admitted=lambda peer: peer in members,
-            exchange=lambda peer, url, *call: self.asked.__setitem__(peer, call),
-        )
+        self.asked: dict[str, tuple[ClusterFacts, asyncio.Future]] = {}
+        self.state = state = member_state(name, members, nodes={n: f"http://{n}" for n in nodes})
+        state.cluster_id, state.applied_index = X, 100
+        state.leader, state.has_caught_up = "a", True
+        state.opened.applier.state = AppliedState(schema_version=1)
+        state.transport.is_admitted = lambda peer: peer in members
+        answer_calls(state, self._on_call)
+        self.problems = state.problems
+        self._others = OtherClusters(state, wants_to_join=False)
+        state.tasks.start(self._others.run())
 
-    def wait(self, seconds: float) -> None:
-        self.time_s += seconds
-        self.others.tick()
+    async def _on_call(self, peer: str, told: ClusterFacts) -> ClusterFacts | None:
+        self.asked[peer] = told, asyncio.Future()
+        return await self.asked[peer][1]
+
+    def answer(self, theirs: ClusterFacts) -> ClusterFacts:
+        return finish(self._others.handlers()[CompareClusters](CompareClusters(theirs), None))
 
 
-def test_a_sound_cluster_asks_nobody() -> None:
+def test_a_sound_cluster_asks_nobody(loop) -> None:
     node = Node(nodes="ab")
-    node.wait(1)
+    sleep(1)
     assert not node.asked
 
 
-def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answers() -> None:
+def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answers(loop) -> None:
     node = Node()
-    node.others.answer(facts(Y, 3, has_leader=False))
-    assert not node.state.yields
-    assert "has no leader. Before you wipe either, save" in node.state.other_cluster
-    node.others.answer(facts(Y, 3))
-    node.wait(REMEMBER_S - 1)
-    node.others.answer(facts(Y, 3, has_leader=False))
-    node.wait(REMEMBER_S - 1)
-    assert node.state.yields, "an election there changes nothing"
-    node.wait(2)
-    assert not node.state.yields
-    assert not node.state.other_cluster
+    node.answer(facts(Y, 3, has_leader=False))
+    assert not node.problems[Kind.YIELDS]
+    assert "has no leader. Before you wipe either, save" in node.problems[Kind.OTHER_CLUSTER]
+    node.answer(facts(Y, 3))
+    sleep(REMEMBER_S - 1)
+    node.answer(facts(Y, 3, has_leader=False))
+    sleep(REMEMBER_S - 1)
+    assert node.problems[Kind.YIELDS], "an election there changes nothing"
+    sleep(2)
+    assert not node.problems[Kind.YIELDS]
+    assert not node.problems[Kind.OTHER_CLUSTER]
 
 
-def test_a_member_that_does_not_reach_the_other_cluster_is_told() -> None:
+def test_a_member_that_does_not_reach_the_other_cluster_is_told(loop) -> None:
     first, second = Node("a"), Node("b")
-    first.others.answer(facts(Y, 3))
-    first.wait(1)
+    first.answer(facts(Y, 3))
+    sleep(1)
     told, answered = first.asked["b"]
-    answer = second.others.answer(told)
-    assert "it has more machines" in second.state.yields
-    answered(answer)
-    second.wait(1)
+    answer = second.answer(told)
+    assert "it has more machines" in second.problems[Kind.YIELDS]
+    answered.set_result(answer)
+    sleep(1)
     assert "a" not in second.asked, "or the two would keep each other out of service for ever"
 
 
 @pytest.mark.parametrize("had_leader", [False, True])
-def test_a_verdict_is_reversed_at_once_only_if_the_node_was_behind(had_leader: bool) -> None:
+def test_a_verdict_is_reversed_at_once_only_if_the_node_was_behind(loop, had_leader: bool) -> None:
     node = Node()
     node.state.has_caught_up = had_leader
-    node.others.answer(facts(Y, 2, applied_index=101))
-    assert node.state.yields
+    node.answer(facts(Y, 2, applied_index=101))
+    assert node.problems[Kind.YIELDS]
     node.state.has_caught_up, node.state.applied_index = True, 102
-    node.others.answer(facts(Y, 2, applied_index=101))
-    assert bool(node.state.yields) == had_leader
+    node.answer(facts(Y, 2, applied_index=101))
+    assert bool(node.problems[Kind.YIELDS]) == had_leader
 
 
-def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long() -> None:
+def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long(loop) -> None:
     node = Node(members="a")
-    node.wait(0)
-    node.asked["b"][1](None)
-    assert "asks c whether" in node.state.looks_around
-    node.wait(FIRST_ANSWERS_S + 1)
-    assert not node.state.looks_around
+    sleep(0)
+    node.asked["b"][1].set_result(None)
+    sleep(0)
+    assert "asks c whether" in node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
+    sleep(FIRST_ANSWERS_S + 1)
+    assert not node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
 
 
 def test_a_replica_may_go_over_only_to_a_later_recovery(tmp_path) -> None:

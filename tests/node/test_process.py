@@ -25,7 +25,7 @@ from django.db import OperationalError
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import VerdictKind
+from raftdjango.entries import LEVEL, VerdictKind
 from tests.harness import ROOT, Process, free_ports
 from tests.harness.forked import run_module
 from tests.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
@@ -357,6 +357,8 @@ def test_a_log_that_cannot_be_written_stops_the_node_with_a_message(machine):
     machine.start()
     client = machine.client()
     version = make_table(client)
+    # One of the node's own first entries could else be in the log, and fail in the database.
+    wait_until(lambda: client.status(timeout_s=NODE_TIMEOUT_S)["level"] == LEVEL, "the level")
     # The limit is below the size of the log, but leaves room for what the raftnode prints.
     write(client, version, 0, "x" * 100_000)
     assert machine.process is not None

@@ -8,13 +8,14 @@ import pytest
 
 from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import Gate, Halted
+from raftdjango.applier import Halted
 from raftdjango.entries import Barrier, Command, Reject, encode_command
 from raftdjango.node.errors import LogLost
 from raftdjango.node.raft.stuck.decision import Decision, rejections_in
 from raftdjango.node.raft.stuck.record import FILE_NAME, Promise, RejectionRecord
 from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.wire.peer_pb2 import StuckEntry
+from tests.node.states import member_state
 
 PROMISE = Promise(1, until_ms=100, reason="stuck")
 
@@ -38,19 +39,12 @@ def record_in(folder):
 
 def start_node(folder, log):
     """Return the rejection and the gate of a node that has applied nothing."""
-    state = mock.Mock(node_id="n1", stopping=False, now=lambda: 0.0, cluster_time_ms=lambda: 50)
-    state.core.status.return_value.members = ()
-    applier = mock.Mock(gate=Gate(), current=None, **{"state.applied_index": 0})
-    callbacks = ("long_entry", "send", "delay_requests", "on_fault", "reopen", "fail_node")
-    rejection = Rejection(
-        state,
-        mock.Mock(),
-        applier=applier,
-        log=log,
-        record=record_in(folder),
-        roster=mock.Mock(rows={}),
-        **{name: mock.Mock() for name in callbacks},
-    )
+    state = member_state(folder=folder, log=log)
+    state.folder.mkdir(exist_ok=True)
+    state.core.cluster_time_ms.return_value = 50
+    state.opened.rejections = record_in(folder)
+    applier = mock.Mock(current=None, **{"state.applied_index": 0})
+    rejection = Rejection(state, mock.Mock(), mock.Mock(applier=applier), passed_index=None)
     return rejection, applier.gate
 
 

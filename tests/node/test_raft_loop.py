@@ -67,7 +67,6 @@ class Driver:
         """What had been sent and put at each flush."""
         self.applies: list = []
         self.compactions: list = []
-        self.lacking: list = []
         self.roles: list = []
         self.reads: list = []
         self.failures: list = []
@@ -79,7 +78,6 @@ class Driver:
             flush=lambda: self.flushed.append((len(self.sent), len(self.persists))),
             apply=self.applies.append,
             compact=self.compactions.append,
-            on_snapshot_needed=self.lacking.append,
             on_role=self.roles.append,
             on_reads=self.reads.append,
             on_failure=self.failures.append,

@@ -33,11 +33,14 @@ class FakeGroup:
         self.entries: list[Any] = []
         """Who waits for an entry."""
         self.holder = ""
-        self.reads = IndexReads(self, self, read_index=self.read_index, held_up=lambda: self.holder)
+        self.reads = IndexReads(self, self, self, self)
         self.reads.open()
 
     def now(self) -> float:
         return self.time
+
+    def held_up(self) -> str:
+        return self.holder
 
     def read_index(self) -> int:
         self.last_id += 1
@@ -108,7 +111,7 @@ def test_a_read_waits_until_there_is_a_leader(view):
 
 
 def test_a_read_waits_until_the_cluster_has_formed(view):
-    reads = view.reads = IndexReads(view, view, read_index=view.read_index, held_up=lambda: "")
+    reads = view.reads = IndexReads(view, view, view, view)
     got = view.ask()
     view.pass_time(0.05)
     assert view.asked == []

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import wraps
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from raftdjango.conf import Settings
+from raftdjango.node.context import Process
 from raftdjango.node.replica import relay as relay_module
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.state import ReplicaState
@@ -27,9 +29,12 @@ class Replica(Answering):
     """A relay with one worker. The test plays that worker, the source and the applier."""
 
     def __init__(self) -> None:
-        self.state = ReplicaState("default", "r1", outage_s=5, link=self)
+        process = Process(Settings(node_id="r1", data_dir=Path("raft")))
+        self.state = ReplicaState(process, "default", Path("db"))
         self.holder = ""
-        self.relay = Relay(self.state, Path("db"), 1000, dict, lambda: self.holder, lambda: False)
+        self.state.link = self
+        self.state.local = SimpleNamespace(held_up=lambda: self.holder, is_locked=False)
+        self.relay = Relay(self.state, dict)
         self.session = self.relay.open_session(self, is_greeted=True)
         self.passed_on: list[Request] = []
         self.answers: list[Answer] = []
@@ -54,7 +59,7 @@ class Replica(Answering):
         self.relay.on_relayed(Relayed(session=1, message=message))
 
     def apply(self, index: int) -> None:
-        self.state.applied = replace(self.state.applied, applied_index=index)
+        self.state.applied_index = index
         self.relay.on_applied()
 
     async def next_answer(self) -> Answer:

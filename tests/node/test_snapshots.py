@@ -6,10 +6,11 @@ import shutil
 
 import pytest
 
-from raftdjango.node.database import copies as send
+from raftdjango.node.database import copies
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.limits import COPY_IDLE_S
-from raftdjango.node.link.copy_client import CopyClients
+from raftdjango.node.link.calls import GetChunk, GetCopy
+from raftdjango.node.link.remote import Caller
 from raftdjango.wire.peer_pb2 import CopyPart
 from tests.node.nodes import GROUP
 from tests.node.notes import (
@@ -32,7 +33,7 @@ NO_COPY_FROM_N1 = "n1 does not give this machine a copy of the database"
 @pytest.fixture
 def notes(cluster, monkeypatch):
     """All nodes have compacted their logs, and n3 is down and has lost its database."""
-    monkeypatch.setattr(send, "COPY_PIECE_BYTES", 32 * 1024)
+    monkeypatch.setattr(copies, "CHUNK_BYTES", 32 * 1024)
     notes = Notes(cluster, "n1")
     notes.write(ENOUGH)
     await_compaction(cluster)
@@ -158,8 +159,11 @@ def test_a_node_alone_says_what_helps():
 
 def ask(cluster, **request) -> CopyPart:
     """Send a request for a copy from n2 to n1. A refusal raises `OSError`."""
-    line = CopyClients(cluster.settings("n2"), GROUP).to("n1", [])
-    return run_command(cluster["n2"], line.ask, CopyPart(**request))
+    call = (
+        GetChunk(request["name"], 0) if "name" in request else GetCopy(request.get("index_min", 0))
+    )
+    with Caller.of_machine(cluster.settings("n2"), GROUP).member("n1") as node:
+        return run_command(cluster["n2"], node.ask, call)
 
 
 def await_copy(cluster, index_min: int) -> CopyPart:

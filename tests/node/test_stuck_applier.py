@@ -12,7 +12,9 @@ from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import statements
 from raftdjango.entries import Barrier, Pins, Statement, VerdictKind, WriteSet
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.node.members.fetching import SnapshotReceiver
+from raftdjango.node.context import Context, Process
+from raftdjango.node.database.installing import copy_path, install
+from raftdjango.node.members.fetching import continue_log
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table
 from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until
@@ -68,8 +70,9 @@ def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(node):
     assert len(node.status()["rejected_entries"]) == 1
     node.kill()
 
-    snapshot = SnapshotReceiver(node.settings, GROUP, database)
-    snapshot._meta = meta
-    path.rename(snapshot._path)
-    snapshot.install(last, is_damaged=True)
-    assert (snapshot.is_too_old, node.rows()) == (False, [(2, "applied")])
+    context = Context(Process(node.settings), GROUP, database)
+    context.damage = "its database is damaged"
+    path.rename(copy_path(context))
+    assert continue_log(context, meta, last)
+    install(context)
+    assert node.rows() == [(2, "applied")]

@@ -91,6 +91,10 @@ def test_an_operator_rejects_an_endless_entry(cluster):
     entry = stuck_entry(cluster, "n3", n1="applying", n2="applying")
     index = entry["index"]
     assert f"n3 has been applying entry {index} for" in remarks(cluster.status("n3"))[0]
+    wait_until(
+        lambda: f"No member has applied entry {index} yet" in f"{cluster.status('n3')['health']}",
+        "the status to name the entry",
+    )
     shown = format_stuck_entry(entry, ())
     assert f"Entry {index} (tables: note):\n  n1 is still applying it" in shown
     with pytest.raises(CommandRefused, match=f"stuck on entry {index}, not on {index + 1}"):

@@ -11,7 +11,7 @@ import pytest
 from greenlet import GreenletExit
 
 from raftdjango.entries import Restore
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.node.link.calls import Resync, Upload
 from tests.harness import applied_index, damage
 from tests.node.members import ask, await_log, await_voters, change, formed, join, transfer
 from tests.node.nodes import command, insert, write
@@ -20,7 +20,7 @@ from tests.waiting import wait_until
 
 
 def resync(cluster):
-    ask(cluster, "n2", CopyPart(resync=True))
+    ask(cluster, "n2", Resync())
 
 
 def hold_copy(cluster):
@@ -54,7 +54,7 @@ def test_the_first_machine_takes_a_copy_from_members_that_its_settings_lack():
     with formed(1) as cluster:
         join(cluster, "n2")
         await_voters(cluster, "n1", "n2")
-        ask(cluster, "n1", CopyPart(resync=True), through="n2")
+        ask(cluster, "n1", Resync(), through="n2")
         await_copy(cluster, "n1")
         cluster.assert_equal()
 
@@ -92,7 +92,7 @@ def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path):
         new.execute("CREATE TABLE restored (id INTEGER PRIMARY KEY)")
     data = (tmp_path / "new").read_bytes()
     digest = hashlib.sha256(data).digest()
-    upload = CopyPart(digest=digest, size=len(data), data=data, until_ms=2**62)
+    upload = Upload(until_ms=2**62, name=b"", digest=digest, size=len(data), offset=0, data=data)
 
     with formed(2) as cluster, closing(sqlite3.connect(cluster.database("n2"))) as shell:
         assert shell.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
@@ -118,7 +118,7 @@ def test_a_copy_waits_for_an_entry_that_takes_long():
         arrives.set()
         cluster.pass_time(20)
         assert cluster["n2"].is_up
-        assert not cluster.status("n2"), "the database is closed to workers, and not yet replaced"
+        assert cluster.status("n2")["role"] is None, "the database is closed, and not yet replaced"
         log = damage.beside(cluster.database("n2"), "-wal")
         assert log.exists(), "SQLite deletes this file when the last connection is closed"
         entry_ends.set()

@@ -10,36 +10,36 @@ import pytest
 
 from raftdjango.node.database import uploads as uploaded
 from raftdjango.node.database.uploads import UploadedFiles
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.node.link.calls import Declined, Upload
 
 DATA = bytes(range(250)) * 40
 DIGEST = hashlib.sha256(DATA).digest()
 UNTIL_MS = 5000
 
 
-def part(offset: int, data: bytes = b"", digest: bytes = DIGEST, sender: bytes = b"n1") -> CopyPart:
-    return CopyPart(
+def part(offset: int, data: bytes = b"", digest: bytes = DIGEST, sender: bytes = b"n1") -> Upload:
+    return Upload(
         name=sender, digest=digest, size=len(DATA), offset=offset, data=data, until_ms=UNTIL_MS
     )
 
 
 @pytest.fixture
 def files(tmp_path: Path) -> Iterator[UploadedFiles]:
-    files = UploadedFiles(tmp_path / "given", tmp_path / "db")
+    files = UploadedFiles(tmp_path, tmp_path / "db")
     yield files
     files.close()
 
 
 def test_it_comes_in_pieces_and_is_found_when_it_is_whole(files: UploadedFiles) -> None:
-    assert files.receive(part(0, DATA[:4000])).offset == 4000
+    assert files.receive(part(0, DATA[:4000])) == 4000
     assert files.find(DIGEST) is None
     # The answer was lost, and the piece comes again.
-    assert files.receive(part(0, DATA[:4000])).offset == 4000
-    assert files.receive(part(4000, DATA[4000:])).offset == len(DATA)
+    assert files.receive(part(0, DATA[:4000])) == 4000
+    assert files.receive(part(4000, DATA[4000:])) == len(DATA)
     found = files.find(DIGEST)
     assert found is not None
     assert found.read_bytes() == DATA
-    assert files.receive(part(0, DATA[:4000])).offset == len(DATA)
+    assert files.receive(part(0, DATA[:4000])) == len(DATA)
 
 
 def test_a_node_that_was_restarted_gets_it_from_the_beginning(
@@ -47,36 +47,40 @@ def test_a_node_that_was_restarted_gets_it_from_the_beginning(
 ) -> None:
     files.receive(part(0, DATA[:4000]))
     files.close()
-    again = UploadedFiles(tmp_path / "given", tmp_path / "db")
-    assert again.receive(part(4000, DATA[4000:])).offset == 0
-    assert again.receive(part(0, DATA)).offset == len(DATA)
+    again = UploadedFiles(tmp_path, tmp_path / "db")
+    assert again.receive(part(4000, DATA[4000:])) == 0
+    assert again.receive(part(0, DATA)) == len(DATA)
 
 
 def test_a_damaged_one_is_not_kept(files: UploadedFiles, tmp_path: Path) -> None:
-    assert "damaged" in files.receive(part(0, DATA[::-1])).refusal
+    with pytest.raises(Declined, match="damaged"):
+        files.receive(part(0, DATA[::-1]))
     assert not list((tmp_path / "given").iterdir())
-    assert files.receive(part(0, DATA)).offset == len(DATA)
+    assert files.receive(part(0, DATA)) == len(DATA)
 
 
 def test_one_at_a_time(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     files.receive(part(0, DATA[:10]))
     other = part(0, DATA, digest=bytes(32), sender=b"n2")
-    assert "another file" in files.receive(other).refusal
+    with pytest.raises(Declined, match="another file"):
+        files.receive(other)
     # That refusal ended neither.
-    assert files.receive(part(10, DATA[10:20])).offset == 20
+    assert files.receive(part(10, DATA[10:20])) == 20
     monkeypatch.setattr(uploaded, "COPY_IDLE_S", 0)
     files.sweep(0)
-    assert "another file" not in files.receive(other).refusal
+    with pytest.raises(Declined, match="damaged"):  # Its turn has come, but its digest is made up.
+        files.receive(other)
 
 
 def test_a_command_that_was_ended_can_be_run_again_at_once(files: UploadedFiles) -> None:
     files.receive(part(0, DATA[:10], digest=bytes(32)))
-    assert files.receive(part(0, DATA)).offset == len(DATA)
+    assert files.receive(part(0, DATA)) == len(DATA)
 
 
 def test_no_room_is_told(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploaded, "shortage", lambda *asked: "9 MiB are free")
-    assert files.receive(part(0, DATA)).refusal == "9 MiB are free"
+    with pytest.raises(Declined, match=r"^9 MiB are free$"):
+        files.receive(part(0, DATA))
 
 
 def test_it_stays_as_long_as_an_entry_may_name_it(files: UploadedFiles) -> None:

@@ -370,7 +370,7 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
 
     async def connections_left():
         worker_socket = server.WorkerSocket(path, command_bytes_max=100, session=Mock())
-        await worker_socket.start()
+        worker_socket.start()
         with socket.socket(socket.AF_UNIX) as worker:
             worker.connect(str(path))
             stopped = asyncio.Event()
@@ -379,8 +379,7 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
                 if left:
                     asyncio.get_running_loop().call_soon(stop_after, left - 1)
                 else:
-                    with pytest.raises(StopIteration):
-                        worker_socket.stop().send(None)
+                    worker_socket.stop()
                     stopped.set()
 
             stop_after(turns)
@@ -399,12 +398,12 @@ def test_a_burst_of_refused_workers_takes_few_descriptors(tmp_path_factory, monk
 
     async def burst():
         worker_socket = server.WorkerSocket(path, command_bytes_max=100, session=Mock())
-        await worker_socket.start()
+        worker_socket.start()
         with ExitStack() as workers:
             for _ in range(100):
                 workers.enter_context(socket.socket(socket.AF_UNIX)).connect(str(path))
             await await_until(lambda: len(descriptors) == 100, "the refusals")
-            await worker_socket.stop()
+            worker_socket.stop()
             await asyncio.sleep(0.01)
 
     run(burst())

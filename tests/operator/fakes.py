@@ -8,6 +8,7 @@ from typing import Any
 from unittest import mock
 
 from raftdjango.client.interface import not_reached
+from raftdjango.node.problems import Kind, Problem
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import down, summarize
@@ -77,6 +78,22 @@ CLOSED_STATUS: dict[str, Any] = {
     "health": down("n1 is not ready: it reopens its database"),
 }
 """What a member says while its database is closed."""
+WARNINGS = {"stuck_warning": Kind.STUCK_ENTRY, "disk_low": Kind.DISK_LOW}
+"""The keys under which a fake status has the texts of its node's warnings."""
+
+
+def not_ready(kind: Kind, text: str) -> dict[str, Any]:
+    """Return the keys by which a fake status says that its node is not ready."""
+    return {"not_ready_reason": text, "reason_code": kind.name.lower()}
+
+
+def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, Any]:
+    """Return the keys of its own row that a node with this status would report."""
+    text, code = status.get("not_ready_reason", ""), status.get("reason_code", "")
+    reason = Problem(Kind[code.upper()], text) if text else None
+    warnings = [Problem(kind, status[key]) for key, kind in WARNINGS.items() if key in status]
+    state, problems = condition_of(status["node"], reason, warnings, is_behind=is_behind)
+    return unreported(state) | {"reason": text, "reason_code": code, "problems": problems}
 
 
 def with_health(status: dict[str, Any]) -> dict[str, Any]:
@@ -87,9 +104,7 @@ def with_health(status: dict[str, Any]) -> dict[str, Any]:
     def described(row: dict[str, Any]) -> dict[str, Any]:
         heard_ms = row["last_contact_ms"]
         if row["id"] == status["node"]:
-            own = condition_of(status, is_behind=False)
-            problems = [problem._asdict() for problem in own.problems]
-            facts = unreported(own.state) | {"reason": own.reason, "problems": problems}
+            facts = own_facts(status)
         elif heard_ms is None:
             facts = unreported(MemberState.UNKNOWN)
         elif heard_ms >= 3000:

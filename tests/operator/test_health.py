@@ -5,19 +5,21 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.admin.context import offered
-from raftdjango.node.status.condition import LATE_S, Lateness, condition_of
-from raftdjango.node.status.reports import unreported
+from raftdjango.node.problems import Kind
+from raftdjango.node.status.condition import LATE_S, Lateness
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.overview import Overview
 from raftdjango.wire.status import MemberState
+from tests.operator.fakes import not_ready, own_facts
 
 LATE = {"late": True}
 DOWN = {"state": "down"}
 OBSERVER = {"voter": False, "wanted": "observer"}
-NO_LEADER = {"not_ready_reason": "no leader is known: most likely no majority", "role": "candidate"}
-DIFFERS = dict.fromkeys(("not_ready_reason", "differs"), "its database differs in shop_item")
-FULL = {"not_ready_reason": "the disk is full; it goes on by itself"}
-HUNG = {"not_ready_reason": "the disk has not answered for 6 s"}
+NO_LEADER = not_ready(Kind.NO_LEADER, "no leader is known") | {"role": "candidate"}
+DIFFERS = not_ready(Kind.DIFFERS, "its database differs in shop_item")
+FULL = not_ready(Kind.DISK_FULL, "the disk is full; it goes on by itself")
+HUNG = not_ready(Kind.DISK_HANGS, "the disk has not answered for 6 s")
+STUCK = {"stuck_warning": "No member has applied entry 9 yet, and later writes wait for it."}
 ENTRY = {"index": 9, "tables": ["shop_item"], "members": dict.fromkeys(("n1", "n2"), "applying")}
 
 
@@ -26,10 +28,9 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
     rows = []
     for name in (f"n{number + 1}" for number in range(size)):
         own = {"node": name, **changes.get(name, {})}
-        state, reason, problems = condition_of(own, is_behind=own.get("late", False))
-        row = {"id": name, "voter": True, "wanted": "voter", **unreported(state), "reason": reason}
+        row = {"id": name, "voter": True, "wanted": "voter"}
         row["role"] = "leader" if name == leader else "follower"
-        rows.append(row | {"problems": [each._asdict() for each in problems]} | own)
+        rows.append(row | own_facts(own, is_behind=own.get("late", False)) | own)
     status = {"node": "n1", "cluster_id": "c", "level": 8, "expected": {}, "members": rows}
     status |= {"leader": leader, "read_only": read_only, **changes.get("n1", {})}
     status["ready"] = rows[0]["state"] == MemberState.UP
@@ -57,7 +58,7 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
         (cluster(n2=HUNG, n3=HUNG), 0, "Read-only: n2 and n3 cannot write to disk"),
         (cluster(n2=HUNG, n3=DOWN), 0, "Read-only: n2 cannot write to disk"),
         (cluster(n1=FULL, n2=FULL, n3=FULL), 0, "Read-only: n1 is not ready: the disk is full"),
-        (cluster(n2=LATE | {"stuck_entry": ENTRY}), 1, "Degraded: No member has applied entry 9"),
+        (cluster(n2=LATE | STUCK), 1, "Degraded: No member has applied entry 9"),
         (cluster(2, n1={"expected": {"n3": "http://n3"}}), 0, "Degraded: n3 has yet to join."),
         (cluster(1, n1={"cluster_id": ""}), 0, "Down: n1 is not ready"),
         (cluster(1, n1={"cluster_id": None}), 0, "Healthy"),  # As in a project's tests.

@@ -23,12 +23,35 @@ LAYERS = [
     "entries files wire",
     "sql",
 ]
-DEPTH = {part: depth for depth, row in enumerate(LAYERS) for part in row.split()}
+NODE_LAYERS = [
+    "on_demand",
+    "interpreter member sole_member",
+    "group",
+    "replica",
+    "process",
+    "life_cycle",
+    "workers",
+    "archiving status",
+    "members",
+    "raft",
+    "startup_checks",
+    "database",
+    "link",
+    "compat context data_dir",
+    "errors limits pace problems resources tasks",
+]
+layered = pytest.mark.parametrize(
+    ("package", "layers"),
+    [("raftdjango", LAYERS), ("raftdjango.node", NODE_LAYERS)],
+    ids=["all", "node"],
+)
 CIRCLE_MAX = 3
 
 
 def modules(package: str) -> dict[str, Path]:
-    paths = [p for p in (ROOT / package).rglob("*.py") if "migrations" not in p.parts]
+    paths = [
+        p for p in (ROOT / package.replace(".", "/")).rglob("*.py") if "migrations" not in p.parts
+    ]
     names = [".".join(p.relative_to(ROOT).with_suffix("").parts) for p in paths]
     return {name.removesuffix(".__init__"): path for name, path in zip(names, paths, strict=True)}
 
@@ -59,12 +82,14 @@ def reachable(graph: dict[str, set[str]], start: str) -> set[str]:
     return seen
 
 
-def part(module: str) -> str:
-    return module.split(".")[1]
+def part(module: str, package: str) -> str:
+    return module.removeprefix(f"{package}.").split(".")[0]
 
 
-def test_every_part_has_a_layer():
-    assert {part(name) for name in modules("raftdjango") if "." in name} == DEPTH.keys()
+@layered
+def test_every_part_has_a_layer(package, layers):
+    found = {part(name, package) for name in modules(package) if name != package}
+    assert found == set(" ".join(layers).split())
 
 
 def test_the_root_has_only_the_settings_and_what_projects_import():
@@ -72,12 +97,15 @@ def test_the_root_has_only_the_settings_and_what_projects_import():
     assert found == {"__init__", "apps", "conf", "exceptions", "locks", "models", "routers"}
 
 
-def test_imports_point_downwards():
+@layered
+def test_imports_point_downwards(package, layers):
+    depth = {each: number for number, row in enumerate(layers) for each in row.split()}
     wrong = [
         f"{name} imports {used}"
-        for name, all_used in imports("raftdjango").items()
+        for name, all_used in imports(package).items()
         for used in all_used
-        if part(used) != part(name) and DEPTH[part(used)] <= DEPTH[part(name)]
+        if (upper := part(name, package)) != (lower := part(used, package))
+        and depth[lower] <= depth[upper]
     ]
     assert not wrong, "\n".join(sorted(wrong))
 

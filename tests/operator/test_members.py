@@ -11,11 +11,13 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole
+from raftdjango.node.problems import Kind
 from raftdjango.ops.verbs import members
 from tests.operator.fakes import (
     CLOSED_STATUS,
     LEADER_STATUS,
     FakeClient,
+    not_ready,
     raftnode_says,
     with_health,
 )
@@ -41,7 +43,7 @@ def cluster(**changes: dict[str, Any]) -> dict[str, Any]:
 
 
 SILENT = {"last_contact_ms": 60_000}
-WAITING = {"cluster_id": None, "not_ready_reason": "it waits to be let in"}
+WAITING = {"cluster_id": None, **not_ready(Kind.LEFT_OUT, "it waits to be let in")}
 
 
 @pytest.fixture(autouse=True)

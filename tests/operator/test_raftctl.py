@@ -21,6 +21,7 @@ from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
 from raftdjango.management.commands.raftctl import Command
 from raftdjango.node.data_dir import DataDirLock
+from raftdjango.node.problems import Kind
 from raftdjango.ops import overview, reject, verify
 from raftdjango.ops.status import ago
 from raftdjango.ops.verbs.formatting import format_table
@@ -29,6 +30,7 @@ from tests.operator.fakes import (
     FOLLOWER_STATUS,
     LEADER_STATUS,
     FakeClient,
+    not_ready,
     raftnode_says,
     with_health,
 )
@@ -110,7 +112,9 @@ def test_no_leader_is_said() -> None:
 
 
 def test_node_that_is_not_ready_says_why() -> None:
-    with raftnode_says({**LEADER_STATUS, "not_ready_reason": "stopped applying: disk full"}):
+    with raftnode_says(
+        LEADER_STATUS | not_ready(Kind.STOPPED_APPLYING, "stopped applying: disk full")
+    ):
         assert "n1 is not ready: stopped applying: disk full" in raftctl("status")
 
 
@@ -209,7 +213,7 @@ def test_a_rejection_is_awaited_while_the_database_is_closed() -> None:
     with (
         raftnode_says(None),
         mock.patch.object(FakeClient, "status", side_effect=statuses),
-        mock.patch.multiple(reject, CopyClients=mock.DEFAULT, note=mock.DEFAULT),
+        mock.patch.multiple(reject, Caller=mock.DEFAULT, note=mock.DEFAULT),
     ):
         assert "Entry 9 is rejected" in raftctl("reject", "--yes")
 

@@ -190,10 +190,7 @@ class Cluster:
     # Starting and ending raftnodes
 
     def start(self, *names: str, wait: bool = True) -> Self:
-        """Start raftnodes and wait until they answer, or raise the `StartRefused` of one.
-
-        A machine that joins answers only once it has been let in.
-        """
+        """Start raftnodes and wait until they answer, or raise the `StartRefused` of one."""
         machines = [self[name] for name in names or self._machines]
         for machine in machines:
             machine.start()

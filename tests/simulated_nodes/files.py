@@ -11,7 +11,6 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.ops.plain_sqlite import make_ordinary
 from tests.simulated_nodes.clockwork import PROCESS
-from tests.simulated_nodes.machine import GROUP
 from tests.simulated_nodes.workers import Worker
 
 DIGEST_BYTES = 32
@@ -56,7 +55,7 @@ def write_by_hand(world, machine) -> None:
     """
     staying = len(world.machines) - len(world.leaving)
     if staying > 2 and not world.coverage[BY_HAND] and machine.serves:
-        if machine.node.groups[GROUP].opened.connection.in_transaction:
+        if machine.group().state.opened.connection.in_transaction:
             return  # The applier is in a slow entry, and has SQLite's write lock.
         with closing(sqlite3.connect(machine.database)) as shell:
             if not shell.execute("PRAGMA table_info(note)").fetchall():

@@ -16,9 +16,9 @@ from pathlib import Path
 
 from raftdjango.conf import Settings
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.process import RaftNode
+from raftdjango.node.member import RaftNode
 from raftdjango.node.raft import marks
-from raftdjango.node.replica.process import ReplicaNode
+from raftdjango.node.replica.node import ReplicaNode
 from raftdjango.wire.peer_pb2 import Join
 from tests.harness.damage import beside
 from tests.simulated_nodes.clockwork import Event, PowerOff, Process, Violation, the_loop
@@ -122,13 +122,20 @@ class Machine:
     def is_up(self) -> bool:
         return self.process is not None and self.process.alive
 
+    def group(self, name: str = GROUP):
+        """Return the open `Group` of a member that is up, or None."""
+        member = (
+            self.node.groups.get(name) if self.is_up and self.node and not self.follows else None
+        )
+        return member and member.group
+
     @property
     def serves(self) -> bool:
         """Whether its group is there to be asked."""
-        return self.is_up and self.node is not None and GROUP in self.node.groups
+        return self.group() is not None
 
     def status(self):
-        """As the group tells it."""
+        """As its raftnode tells it."""
         return self.process.run(self.node.groups[GROUP].status)
 
     def wipe(self) -> None:
@@ -148,9 +155,7 @@ class Machine:
 
     def state(self) -> str:
         """For people."""
-        if self.is_up and self.node is not None and GROUP in self.node.standbys:
-            return self.node.standbys[GROUP].repair.reason
-        if not self.serves:
+        if not (self.is_up and self.has_started):
             return f"up: {self.is_up}"
         status = self.status()
         return ", ".join(
@@ -185,7 +190,8 @@ class Machine:
                 self.node = RaftNode(self.settings, self.databases, join=join)
             await self.node.start()
             self.has_started = True
-            await self.node.run(on_ready=lambda: setattr(self, "is_announced", True))
+            self.node.tasks.start(self._announce())
+            await self.node.run()
             self.failure = self.node.failure
         except StartRefused as refusal:
             self.refusal, self.failure = refusal, f"{refusal}"
@@ -193,6 +199,10 @@ class Machine:
             the_loop().error = Violation(f"{self.name} crashes: {traceback.format_exc()}")
         self._release()
         self.cluster.on_end(self)
+
+    async def _announce(self) -> None:
+        await self.node.ready()
+        self.is_announced = True
 
     def stop(self) -> None:
         """In good order; a while later it has ended."""

@@ -57,26 +57,26 @@ MISTAKES = (
     Mistake(
         "the log is compacted before the database is synced",
         NODE + "raft/compaction.py",
-        "await asyncio.to_thread(self._sync_database)",
+        "await offload(sync_database, self._state.database)",
         "pass",
     ),
     Mistake(
         "a silent member's name goes to whoever claims it",
         NODE + "members/changes.py",
-        "self._look_for(former.url, request.process, decide)",
-        "decide()",
+        "await offload(why_not_at, former.url, request.process, ca_file)",
+        "''",
     ),
     Mistake(
         "a cluster of one serves before it has met the others",
         NODE + "members/other_clusters.py",
-        "is_alone = bool(state.cluster_id) and len(roster.members) == 1",
+        "is_alone = bool(state.cluster_id) and state.is_alone",
         "is_alone = False",
     ),
     Mistake(
         "the log does not go on from the copy",
         NODE + "members/fetching.py",
-        "            align(log, self._meta)",
-        "            pass",
+        "        align(log, meta)",
+        "        pass",
     ),
     Mistake(
         "a log that has lost its end passes for a torn write",
@@ -104,9 +104,9 @@ MISTAKES = (
     ),
     Mistake(
         "a node that differs takes no copy",
-        NODE + "database/comparing.py",
-        "            self._begin_resync()\n        self._refuse",
-        "            pass\n        self._refuse",
+        NODE + "members/majority.py",
+        "        self._state.take_copy(why)\n",
+        "",
     ),
     Mistake(
         "a file becomes the database without the product's own tables",

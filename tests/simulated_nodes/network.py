@@ -14,15 +14,13 @@ import requests
 
 from raftdjango.api.authentication import find_group
 from raftdjango.api.errors import RequestRefused
-from raftdjango.api.views import JOIN_S
 from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
-from raftdjango.node.link.client import UNREACHABLE, CallRefused, Reply
-from raftdjango.node.link.http.served import REQUEST_KEY
+from raftdjango.node.link.calls import Declined
+from raftdjango.node.link.client import UNREACHABLE, CallFailed, Reply
+from raftdjango.node.link.http.server import REQUEST_KEY
 from raftdjango.node.link.lanes import REPEATED_LOCK_MESSAGES
 from raftdjango.node.link.roster import PeerRefused
-from raftdjango.node.members.versions import versions
-from raftdjango.node.raft.proposals.pending import NodeRefusal
-from raftdjango.wire.peer_pb2 import Batch, Join, LockMessage
+from raftdjango.wire.peer_pb2 import Batch, LockMessage
 from tests.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 
 LOST_S = 1.0
@@ -78,7 +76,7 @@ class Network:
     def send(self, sender: str, to: str, item: object) -> None:
         """Put an item on its way from one machine to another, such as one that `carry` has kept."""
         machine = next(each for each in self.machines.values() if each.name == sender)
-        transport = machine.node.groups["default"].transport
+        transport = machine.group().state.transport
         machine.process.run(transport.send, transport.roster.members[to].node_id, item)
 
     def mend(self) -> None:
@@ -100,8 +98,7 @@ class Network:
         machine = self.machines.get(url)
         if machine is None or not machine.is_up:
             return machine, None
-        served = machine.node and machine.node.groups.get(group)
-        return machine, served if served is not None and served._started else None
+        return machine, machine.group(group)
 
 
 class SimulatedLink:
@@ -110,7 +107,6 @@ class SimulatedLink:
     def __init__(self, settings, peer, signer, owner, turns) -> None:
         self.peer = peer
         self.admitted = None
-        self.refused = ""
         self.owner = owner
         self._queued: list = []
         self._runs = False
@@ -164,7 +160,7 @@ class SimulatedLink:
         if not self._runs:
             return
         self.peer.note_response("stream")
-        if isinstance(answer, CallRefused):
+        if isinstance(answer, CallFailed):
             self.owner.refused(answer.sender, answer)
         else:
             with contextlib.suppress(PeerRefused):
@@ -214,7 +210,7 @@ class Request:
 
     def _take_in(self, receiver, served) -> None:
         """As the receiving server does."""
-        transport, content = served.transport, Batch.FromString(self._batch)
+        transport, content = served.state.transport, Batch.FromString(self._batch)
         answer = transport.identity
         try:
             transport.admit_stream(self._identity, content)
@@ -224,7 +220,7 @@ class Request:
                 *_, items = (assembly.add(Batch.FromString(each).fragment) for each in cut(items))
             transport.deliver(self._identity, items)
         except PeerRefused as error:
-            answer = CallRefused(error.code, error.detail, answer, served.state.applied_index)
+            answer = CallFailed(error.code, error.detail, answer, served.state.applied_index)
         if not self._network.loses(receiver.name, self._sender.name):
             self._sender.after(self._network.delay_s(), self._link.on_answer, answer)
 
@@ -242,46 +238,47 @@ class BlockingCalls:
     def stop(self) -> None:
         pass
 
-    def post(self, piece: bytes, identity) -> Reply:
+    def post(self, piece: bytes, identity, route: str) -> Reply:
         loop, me = the_loop(), PROCESS.get().machine
-        network, peer = loop.network, self._peer
-        *_, name, what = peer.path.split("/")
+        network, peer, name = loop.network, self._peer, self._peer.path.split("/")[-1]
         sleep(network.delay_s())
         # A command calls its own machine's raftnode at the listening address.
         is_local = peer.node_id == me.settings.node_id and peer.url not in network.machines
         machine, group = network.group_at(me.settings.url if is_local else peer.url, name)
-        is_healing = machine and machine.is_up and machine.node and name in machine.node.standbys
-        if is_healing and not network.loses(me.name, machine.name):
-            _refuse_while_healing(machine.node, name)
-        if group is None or network.loses(me.name, machine.name):
+        if (
+            machine
+            and machine.is_up
+            and machine.has_started
+            and not network.loses(me.name, machine.name)
+        ):
+            _refuse_unless_served(machine.node, name)
+        else:
             sleep(self._timeout_s if group is not None else 0.001)
             raise requests.ConnectionError
-        ended = Event()
-        answers: list = []
-
-        def answer(batch) -> None:
-            answers.append(batch)
-            ended.set()
-
-        serve = {"copy": _give_copy, "members": _let_in, "messages": _answer_facts}[what]
+        state, ended = group.state, Event()
         call = network.carry_call(me.name, machine.name, Batch.FromString(piece))
-        machine.process.run(serve, group, identity, call, answer)
-        ended.wait(JOIN_S)
-        if not answers or network.loses(machine.name, me.name):
+
+        async def serve():
+            """As the view does."""
+            try:
+                return await state.transport.answer(state.handlers, route[1:], identity, call)
+            except (PeerRefused, Declined) as refusal:
+                index = state.applied_index
+                return CallFailed(refusal.code, str(refusal), state.transport.identity, index)
+            finally:
+                ended.set()
+
+        served = machine.process.run(loop.create_task, serve())
+        if not ended.wait(self._timeout_s):
+            raise requests.ConnectionError
+        if network.loses(machine.name, me.name):
             sleep(self._timeout_s)
             raise requests.ConnectionError
         sleep(network.delay_s())
-        batch = network.carry_answer(machine.name, me.name, answers[0])
-        sender = group.transport.identity
-        if isinstance(batch, CallRefused):
-            raise CallRefused(batch.code, batch.detail, sender, group.state.applied_index)
-        return Reply(
-            sender,
-            [],
-            batch.copy if batch.HasField("copy") else None,
-            batch.join if batch.HasField("join") else None,
-            batch.cluster if batch.HasField("cluster") else None,
-        )
+        answer = network.carry_answer(machine.name, me.name, served.result())
+        if isinstance(answer, CallFailed):
+            raise answer
+        return Reply(state.transport.identity, answer)
 
 
 def why_not_at(url: str, process: str, ca_file: str) -> str:
@@ -291,36 +288,13 @@ def why_not_at(url: str, process: str, ca_file: str) -> str:
     machine = network.machines.get(url)
     if machine is None or not machine.is_up or network.loses(me.name, machine.name):
         return "not reachable"
-    is_there = machine.node is not None and machine.node.process_id == process
+    is_there = machine.node is not None and machine.node.id == process
     sleep(network.delay_s())
     return "" if is_there else "another process answers there"
 
 
-def _refuse_while_healing(node, name: str) -> None:
+def _refuse_unless_served(node, name: str) -> None:
     try:
         find_group(SimpleNamespace(META={REQUEST_KEY: SimpleNamespace(node=node)}), name)
     except RequestRefused as refusal:
-        raise CallRefused(refusal.detail.code, str(refusal.detail)) from refusal
-
-
-def _answer_facts(group, sender, batch, answer) -> None:
-    answer(group.transport.receive(sender, batch))
-
-
-def _give_copy(group, sender, batch, answer) -> None:
-    try:
-        group.transport.roster.admit(sender)
-    except PeerRefused as error:
-        answer(CallRefused(error.code, error.detail))
-    else:
-        answer(Batch(copy=group.copies.part(batch.copy)))
-
-
-def _let_in(group, sender, batch, answer) -> None:
-    def ended(end) -> None:
-        if isinstance(end, NodeRefusal):
-            answer(CallRefused("not_let_in", end.message))
-        else:
-            answer(Batch(join=Join(index=end.index, versions=versions())))
-
-    group.membership.join(sender.node_id, sender.incarnation, batch.join, ended)
+        raise CallFailed(refusal.detail.code, str(refusal.detail)) from refusal

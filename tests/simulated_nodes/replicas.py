@@ -14,7 +14,7 @@ from raftdjango.node.replica.tree.choice import Choice, Facts
 from raftdjango.node.replica.tree.places import ANSWER_S
 from raftdjango.wire.tree_pb2 import Answer
 from tests.simulated_nodes.clockwork import Violation
-from tests.simulated_nodes.machine import GROUP, Machine
+from tests.simulated_nodes.machine import Machine
 
 ENTRIES_KEPT = 300
 COPY_S = (0.5, 3.0)
@@ -38,12 +38,12 @@ class Member:
 
     @property
     def applied_index(self) -> int:
-        return self._machine.node.groups[GROUP].state.applied_index
+        return self._machine.group().state.applied_index
 
     def answer(self, data: bytes) -> bytes:
-        group = self._machine.node.groups[GROUP]
+        group = self._machine.group()
         self.asked_as_leader += group.state.leader == group.state.node_id
-        return self._machine.process.run(group.tree.answer, data)
+        return self._machine.process.run(group.replicas.tree.answer, data)
 
 
 class Fleet:

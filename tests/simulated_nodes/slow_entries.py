@@ -9,7 +9,6 @@ from raftdjango.applier.state_machine import StateMachine
 from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from tests.simulated_nodes.clockwork import PROCESS, Thread, Violation, sleep
-from tests.simulated_nodes.machine import GROUP
 from tests.simulated_nodes.transactions import PATIENCE_S
 from tests.simulated_nodes.workers import Worker
 
@@ -23,7 +22,7 @@ def apply_slowly(machine: StateMachine, entry, command, *arguments, **options):
     is_slow = isinstance(body, WriteSet) and body.operations == (SLOW,)
     if is_slow and machine.earlier_verdict(entry, command) is None:
         process = PROCESS.get()
-        group = process.machine.node.groups.get(GROUP)
+        group = process.machine.group()
         for _ in range(random.Random(f"{process.name} {entry.index}").randint(6, 15)):
             # A simulated process that has stopped would keep SQLite's lock.
             if group is not None and not group.state.stopping:

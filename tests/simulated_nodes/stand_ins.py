@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import importlib
@@ -23,15 +22,11 @@ from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier
 from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
-from raftdjango.node import group, process
-from raftdjango.node.link import copy_client, inquiries, transport
-from raftdjango.node.members import fetching as receive
-from raftdjango.node.raft import marks
-from raftdjango.node.raft import opening as startup
-from raftdjango.node.replica import group as replica_group
-from raftdjango.node.replica import process as replica_process
+from raftdjango.node import life_cycle, process
+from raftdjango.node.link import remote, transport
+from raftdjango.node.members import changes
+from raftdjango.node.raft import marks, opening
 from raftdjango.node.replica import uplink
-from raftdjango.node.workers import standby
 from tests import waiting
 from tests.simulated_nodes import clockwork
 from tests.simulated_nodes.clockwork import PROCESS, the_loop
@@ -65,6 +60,9 @@ class NoHttpServer:
 
     certificate = None
 
+    def __init__(self, settings, node) -> None:
+        self.settings = settings
+
     async def start(self) -> None:
         pass
 
@@ -82,20 +80,6 @@ class Connection(sqlite3.Connection):
                 clockwork.sleep(sleep)
 
         super().backup(target, progress=step, sleep=0, **options)
-
-
-class Called:
-    """In place of the future of `asyncio.run_coroutine_threadsafe`."""
-
-    def __init__(self, coroutine, loop) -> None:
-        self._ended = clockwork.Event()
-        self._task = loop.create_task(coroutine)
-        self._task.add_done_callback(lambda _: self._ended.set())
-
-    def result(self, timeout=None):
-        if not self._ended.wait(timeout):
-            raise TimeoutError
-        return self._task.result()
 
 
 def _modules(rng: random.Random) -> dict[str, ModuleType]:
@@ -142,7 +126,6 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
             random=rng.random,
         ),
         "os": Module(os, urandom=rng.randbytes, fsync=fsync),
-        "asyncio": Module(asyncio, run_coroutine_threadsafe=Called),
     }
 
 
@@ -194,20 +177,15 @@ def installed(rng: random.Random):
     # Otherwise a run would depend on the seeds that its process has run before.
     put(proposal_ids, "_pid", -1)
     put(proposal_ids, "_counter", 0)
-    put(group, "WorkerSocket", SimulatedWorkerSocket)
-    put(standby, "WorkerSocket", SimulatedWorkerSocket)
-    put(process, "HttpServer", lambda node: NoHttpServer())
-    put(replica_group, "WorkerSocket", SimulatedWorkerSocket)
-    put(replica_process, "HttpServer", lambda node: NoHttpServer())
+    put(life_cycle, "WorkerSocket", SimulatedWorkerSocket)
+    put(process, "HttpServer", NoHttpServer)
     put(uplink, "open_stream", open_stream)
     put(client_socket, "group_of", lambda alias: alias)  # `DATABASES` need not have each group.
     put(client_socket, "Stream", SimulatedStream)
     put(transport, "PeerLink", SimulatedLink)
-    put(receive, "PostClient", BlockingCalls)
-    put(copy_client, "PostClient", BlockingCalls)
-    put(inquiries, "PostClient", BlockingCalls)
-    put(inquiries, "_why_not_at", why_not_at)
-    put(startup, "WriteAheadLog", SimpleNamespace(open=_open_log))
+    put(remote, "PostClient", BlockingCalls)
+    put(changes, "why_not_at", why_not_at)
+    put(opening, "WriteAheadLog", SimpleNamespace(open=_open_log))
     put(Applier, "apply_batch", _apply_batch)
     put(Applier, "apply_at_once", _apply_at_once)
     put(marks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)

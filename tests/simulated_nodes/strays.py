@@ -10,7 +10,7 @@ from dataclasses import replace
 from raftdjango.entries import Pins, Statement, WriteSet
 from raftdjango.exceptions import ClusterUnavailable
 from tests.simulated_nodes.clockwork import Violation, sleep
-from tests.simulated_nodes.machine import GROUP, Machine
+from tests.simulated_nodes.machine import Machine
 from tests.simulated_nodes.workers import Worker
 
 MEETING_S = 100.0
@@ -65,7 +65,7 @@ def _write(world, machine: Machine, table: str) -> bool:
     worker = Worker(world, machine, 0)
     pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
     statement = Statement(f"CREATE TABLE {table} (id)", (), pins)
-    version = machine.node.groups[GROUP].opened.applier.state.schema_version
+    version = machine.group().state.opened.applier.state.schema_version
     try:
         worker.propose(WriteSet(version, (statement,)))
     except ClusterUnavailable as refusal:

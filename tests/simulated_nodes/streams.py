@@ -20,7 +20,7 @@ from raftdjango.node.link.client import (
     OpenedStream,
     SignedRequest,
 )
-from raftdjango.node.link.http.served import REQUEST_KEY, Switching
+from raftdjango.node.link.http.server import REQUEST_KEY, Switching
 from tests.simulated_nodes.clockwork import PROCESS, Process, the_loop
 
 BUFFER_BYTES = 256 * 1024

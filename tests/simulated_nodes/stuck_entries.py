@@ -13,7 +13,6 @@ from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.wire.peer_pb2 import StuckEntry
 from tests.simulated_nodes.clockwork import PROCESS, Thread, sleep
-from tests.simulated_nodes.machine import GROUP
 from tests.simulated_nodes.workers import Worker
 
 INSERT = "INSERT INTO note VALUES (?, ?) -- stuck"
@@ -52,7 +51,7 @@ def amid_faults(world) -> None:
         _propose(world, rng.choice(world.machines), -100 - number, rng.choice(list(KINDS)))
     operator.join()
     for machine in world.machines:
-        if machine.serves and machine.node.groups[GROUP].rejection.has_failed:
+        if machine.serves and machine.group().rejection.has_failed:
             machine.stop()
 
 
@@ -76,8 +75,8 @@ def _reject_at_random(world) -> None:
         machine = rng.choice(world.machines)
         if not machine.serves or machine.process.paused:
             continue
-        group = machine.node.groups[GROUP]
-        if current := group.opened.applier.current:
+        group = machine.group()
+        if current := group.state.opened.applier.current:
             # As the manual says, the operator vouches only for machines that had no power cut.
             restarted = [each.name for each in world.machines if current[0] not in world.applied]
             request = StuckEntry(index=current[0], restarted=restarted)

@@ -25,7 +25,6 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.system_tables.schema import STATE
 from raftdjango.wire.worker_pb2 import LockRequest
 from tests.simulated_nodes.clockwork import Violation, sleep
-from tests.simulated_nodes.machine import GROUP
 
 NOTES = Table("note", ("id", "text"), (0,))
 COUNTERS = Table("counter", ("id", "value"), (0,))
@@ -87,9 +86,7 @@ class Transaction:
         world, machine = self._world, self._machine
         before, cuts = world.promises.counted, machine.power_cuts
         # A leader that is deposed without knowing it may lack acknowledged writes.
-        knows_leader = machine.serves and machine.node.groups[GROUP].state.term >= max(
-            world.leaders
-        )
+        knows_leader = machine.serves and machine.group().state.term >= max(world.leaders)
         take = LockRequest(
             proposal_id=self._token,
             hold_limit_ms=2000,

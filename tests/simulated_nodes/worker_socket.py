@@ -14,17 +14,20 @@ class SimulatedWorkerSocket:
     def __init__(self, path, *, command_bytes_max, session) -> None:
         self._path = path
         self._session = session
+        self.is_stopped = True
         self.connections: set[SimulatedStream] = set()
 
     def __len__(self) -> int:
         return len(self.connections)
 
-    async def start(self) -> None:
+    def start(self) -> None:
+        self.is_stopped = False
         self._process = PROCESS.get()
         self._path.touch()
         the_loop().channels[self._path] = self
 
-    async def stop(self) -> None:
+    def stop(self) -> None:
+        self.is_stopped = True
         self._path.unlink(missing_ok=True)
         if the_loop().channels.get(self._path) is self:
             del the_loop().channels[self._path]

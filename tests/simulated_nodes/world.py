@@ -23,16 +23,16 @@ from raftdjango.entries import (
     WriteSet,
 )
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node import group as group_module
 from raftdjango.node.database import applier_runner
 from raftdjango.node.database.uploads import UploadedFiles
+from raftdjango.node.group import Group
 from raftdjango.node.raft import compaction, log_writer
 from raftdjango.write_lock.leader import SILENCE_S
 from tests.simulated_nodes import damage, files, slow_entries, strays, stuck_entries
 from tests.simulated_nodes.clockwork import PROCESS, Event, Thread, Violation, sleep
 from tests.simulated_nodes.cluster import Cluster
 from tests.simulated_nodes.damage import COMPARE_S
-from tests.simulated_nodes.machine import GROUP, Machine
+from tests.simulated_nodes.machine import Machine
 from tests.simulated_nodes.transactions import COUNTERS
 from tests.simulated_nodes.workers import Promises, Worker
 
@@ -131,8 +131,8 @@ class World(Cluster):
             (compaction, "LOG_KEPT_BYTES"): 400_000,
             (compaction, "AWAY_MS"): 2000,
             (UploadedFiles, "find"): files.found,
-            (group_module.Group, "_on_applied"): _watching(self.on_applied, "_on_applied"),
-            (group_module.Group, "_on_role"): _watching(self.on_role, "_on_role"),
+            (Group, "on_applied"): _watching(self.on_applied, "on_applied"),
+            (Group, "on_leader"): _watching(self.on_leader, "on_leader"),
         }
         if self.has_slow_entries:
             watched[StateMachine, "apply"] = slow_entries.apply_slowly
@@ -353,7 +353,7 @@ class World(Cluster):
         if machine.name in self.leaving and "was removed" in why:
             self._is_gone(machine)
             return
-        if why and "The raftnode was told to stop" not in why:
+        if why:
             self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
         self._later(machine.start)
 
@@ -366,7 +366,7 @@ class World(Cluster):
     def on_applied(self, group, batch) -> None:
         """Every node makes the same of every entry."""
         self.promises.version = max(self.promises.version, batch.schema_version)
-        for other in (each.node.groups[GROUP].state for each in self.machines if each.serves):
+        for other in (each.group().state for each in self.machines if each.serves):
             if other.node_id == group.state.leader and other.commit_index < batch.last_index:
                 self.coverage["a follower applied what its leader had not committed"] += 1
         for each in batch.applied:
@@ -379,10 +379,11 @@ class World(Cluster):
                     f"{self.applied[each.index]}"
                 )
 
-    def on_role(self, group, change) -> None:
+    def on_leader(self, group) -> None:
         """One leader a term."""
-        if change.leader and self.leaders.setdefault(change.term, change.leader) != change.leader:
-            raise Violation(f"{change.leader} leads in term {change.term}, and {self.leaders}")
+        leader, term = group.state.leader, group.state.term
+        if leader and self.leaders.setdefault(term, leader) != leader:
+            raise Violation(f"{leader} leads in term {term}, and {self.leaders}")
 
     def on_failed_write(self, machine: Machine, error: Exception) -> None:
         """Only a machine that is no member any more may fail its workers, or one that is disturbed."""
@@ -493,12 +494,12 @@ FAULTS = (
 
 def _watching(watch, name: str):
     """A method of a group that tells `watch` first."""
-    method = getattr(group_module.Group, name)
+    method = getattr(Group, name)
 
-    def called(self, argument) -> None:
+    def called(self, *arguments) -> None:
         if not PROCESS.get().machine.is_stray:
-            watch(self, argument)
-        method(self, argument)
+            watch(self, *arguments)
+        method(self, *arguments)
 
     return called
 

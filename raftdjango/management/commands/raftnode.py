@@ -81,8 +81,8 @@ class Command(BaseCommand):
             raise CommandError("--url works only together with --follow.", returncode=2)
         # Imported late: Windows cannot import these, and only a running node needs the server.
         from raftdjango.node.interpreter import log_to, run_node
-        from raftdjango.node.process import RaftNode
-        from raftdjango.node.replica.process import ReplicaNode
+        from raftdjango.node.member import RaftNode
+        from raftdjango.node.replica.node import ReplicaNode
         from raftdjango.wire.peer_pb2 import Join
 
         log_to(cast("TextIO", self.stdout), LOG_LEVELS[options["verbosity"]])

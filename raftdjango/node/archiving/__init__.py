@@ -1,1 +1,1 @@
-"""Writes the archive. `raftdjango.archive` has its format."""
+"""Reads the applied entries, and writes them to the archive. `raftdjango.archive` has its format."""

@@ -1,7 +1,8 @@
 """Runs the archiving of one group in two threads, and reports on it.
 
 One thread writes entries, and the other does the slow work. The event loop and the applier never
-wait for either, so an archive that is missing, full or slow delays no write.
+wait for either, so an archive that is missing, full or slow delays no write. The threads last, unlike
+those of `offload`, because a storage such as S3 keeps its connection in the thread that uses it.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ import logging
 import math
 import threading
 from collections import deque
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.archive import Archive, ArchiveError, pieces
@@ -21,19 +22,22 @@ from raftdjango.entries import RESTORE_LEVEL, Barrier, member_name
 from raftdjango.files.places import Folder
 from raftdjango.files.space import shortage
 from raftdjango.node.archiving import upkeep
+from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.bases import BaseFiles
-from raftdjango.node.archiving.feed import FeedGap
 from raftdjango.node.archiving.segments import SegmentWriter
+from raftdjango.node.context import Part
 from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.node.problems import DIFFERING, Blocks, Kind, sentence
+from raftdjango.node.tasks import Stopped, every, offload, post
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.node.archiving.feed import Feed
-    from raftdjango.node.database.comparing import Verifier
-    from raftdjango.node.raft.opening import OpenedGroup
-    from raftdjango.node.raft.proposals.pending import Proposals
+    from raftdjango.node.database.comparing import Comparer
+    from raftdjango.node.raft.replication import Replication
     from raftdjango.node.raft.state import GroupState
+    from raftdjango.wire.status import ArchiveStatus, Status
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -54,31 +58,20 @@ LATE_S = 60.0
 """A lag or an error is a problem of the cluster's health once it has lasted for so long."""
 
 
-class _Stopped(Exception):
-    """The group is closed."""
-
-
-class Archiver:
+class Archiver(Part):
     """Keeps the archive of one group up to date, together with those of the other nodes."""
 
     def __init__(
-        self,
-        state: GroupState,
-        opened: OpenedGroup,
-        feed: Feed,
-        verifier: Verifier,
-        proposals: Proposals,
+        self, state: GroupState, feed: Feed, comparer: Comparer, raft: Replication
     ) -> None:
-        self._state = state
-        self._opened = opened
-        self._feed = feed
-        self._verifier = verifier
-        self._proposals = proposals
-        self._reader = feed.register("the archive")
-        self._loop = asyncio.get_running_loop()
-        self._files = BaseFiles(opened.database, opened.group_dir, compare=self._compare)
-        verifier.on_comparison = self._files.on_comparison
-        opened.applier.on_restore = self._files.on_restore
+        self._state, self._opened, self._feed = state, state.opened, feed
+        self._comparer, self._proposals = comparer, raft.proposals
+        compare = partial(post, asyncio.get_running_loop(), comparer.propose)
+        self._files = BaseFiles(state.database, state.folder, compare=compare)
+        comparer.on_comparison = self._files.on_comparison
+        state.opened.applier.on_restore = self._files.on_restore
+        raft.compaction.unneeded_by_feed = feed.unneeded_index
+        state.problems.watch(Kind.ARCHIVE, lambda: self._facts()["problem"])
         self._archive: Archive | None = None
         self._segments: SegmentWriter | None = None
         self._upkeep: upkeep.Upkeep | None = None
@@ -101,23 +94,26 @@ class Archiver:
 
     # -- on the event loop ---------------------------------------------------------------------
 
-    def start(self) -> None:
-        """Start the threads."""
+    async def run(self) -> None:
         for thread in self._threads:
             thread.start()
+        await every(1.0, self._tick)
+
+    def status(self) -> Status:
+        return {"archive": self._facts()}
 
     async def finish(self) -> None:
         """Write the last entries before a clean stop, unless that takes long."""
         self._is_ending.set()
-        await asyncio.to_thread(self._threads[0].join, LAST_WRITE_S)
+        await offload(self._threads[0].join, LAST_WRITE_S)
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Begin no further work. A thread that waits for the storage is left behind."""
         self._is_closed.set()
         self._is_ending.set()
         self._needs_survey.set()
 
-    def tick(self) -> None:
+    def _tick(self) -> None:
         """Note which entries wait, and this node's place among those that may step in."""
         state, waiting, now = self._state, self._waiting, self._state.now()
         archived = self._segments.index if self._segments else self._feed.first_index - 1
@@ -157,7 +153,7 @@ class Archiver:
         has_gap = self._segments.would_leave_gap and not self._is_distrusted()
         return self._upkeep.lacks_base or has_gap
 
-    def facts(self) -> dict[str, Any]:
+    def _facts(self) -> ArchiveStatus:
         """Return what this node knows of the archive, for its status."""
         now, end = self._state.now(), self._segments and self._segments.end
         spans = self._upkeep.spans if self._upkeep else []
@@ -176,7 +172,7 @@ class Archiver:
         elif self._upkeep and self._upkeep.damage:
             problem = f"In the archive, {self._upkeep.damage[0]} Delete it."
         return {
-            "place": str(self._opened.settings.archive),
+            "place": str(self._state.settings.archive),
             "timeline": self._segments.timeline.name if self._segments else None,
             "index": end.last if end else None,
             "writer": end.machine if end else None,
@@ -184,7 +180,7 @@ class Archiver:
             "oldest_time": spans[0].first_ms / 1000 if spans else None,
             "complete_since": spans[-1].first_ms / 1000 if spans and is_whole else None,
             "error": error,
-            "problem": problem.strip(),
+            "problem": problem and sentence(problem.strip()),
         }
 
     # -- the thread that writes entries --------------------------------------------------------
@@ -200,7 +196,7 @@ class Archiver:
 
     def _round(self) -> None:
         state, feed = self._state, self._feed
-        if self._verifier.differs:
+        if any(state.problems[kind] for kind in DIFFERING):
             feed.forget()
             for index in self._files.restores():
                 self._files.drop(index)
@@ -209,7 +205,7 @@ class Archiver:
         if not state.cluster_id or state.level < RESTORE_LEVEL:
             return
         if self._segments is None:
-            self._archive = Archive(open_private_place(self._opened.settings.archive), state.name)
+            self._archive = Archive(open_private_place(self._state.settings.archive), state.name)
             self._segments = SegmentWriter(
                 self._archive, feed, cluster_id=state.cluster_id, machine=state.machine
             )
@@ -223,7 +219,7 @@ class Archiver:
             self._needs_survey.set()
         self._looked_at = state.now()
         if (end := self._segments.end) is not None:
-            self._reader.index = end.first - 2  # The last segment may be unfinished.
+            self._feed.read_index = end.first - 2  # The last segment may be unfinished.
 
     def _look(self, segments: SegmentWriter) -> None:
         before, began = segments.end, self._state.now()
@@ -324,16 +320,12 @@ class Archiver:
             is_writer=segments.is_writer,
             is_trusted=not self._is_distrusted(),
             cluster_ms=self._opened.applier.state.time_ms,
-            base_after=self._verifier.foreign_write_after,
+            base_after=self._comparer.foreign_write_after,
         )
 
     @property
     def _kept_ms(self) -> int:
-        return int(self._opened.settings.archive_days * 24 * upkeep.HOUR_MS)
-
-    def _compare(self) -> None:
-        with suppress(RuntimeError):  # The node has stopped and closed its event loop.
-            self._loop.call_soon_threadsafe(self._verifier.propose_comparison)
+        return int(self._state.settings.archive_days * 24 * upkeep.HOUR_MS)
 
     # -- both threads --------------------------------------------------------------------------
 
@@ -341,7 +333,7 @@ class Archiver:
         try:
             self._pause()
             work()
-        except _Stopped:
+        except Stopped:
             return
         except Exception as error:
             if self._is_closed.is_set():
@@ -366,12 +358,11 @@ class Archiver:
 
     def _is_distrusted(self) -> bool:
         """Return whether this node's verdicts or rows may be wrong. It then only reads."""
-        state, verifier = self._state, self._verifier
-        return bool(verifier.differs or verifier.is_suspect or state.damage or state.yields)
+        return bool(self._state.problems.blocking(Blocks.ARCHIVE))
 
     def _pause(self) -> None:
         if self._is_closed.is_set():
-            raise _Stopped
+            raise Stopped
 
     def _check_space(self, size: int) -> None:
         """Refuse to fill a disk that the database or the log needs."""

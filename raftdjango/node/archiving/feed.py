@@ -1,10 +1,9 @@
-"""Gives this node's applied entries to readers, with their verdicts and times.
+"""Gives this node's applied entries to the archive, with their verdicts and times.
 
-The entries come from the log, which is not compacted past a reader, within a bound. The database
+The entries come from the log, which is not compacted past the archive, within a bound. The database
 keeps a verdict for minutes only, so `notes.py` keeps it for as long as the log has its entry.
 
-The event loop only queues each applied batch; threads do the rest. Without a reader, nothing is
-queued and no file exists.
+The event loop only queues each applied batch; threads do the rest.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ import sqlite3
 import threading
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import StorageError
@@ -23,17 +21,20 @@ from raftcore.types import EntryKind
 from raftdjango.applier import Applied
 from raftdjango.entries import encode_verdict, entry_pb2
 from raftdjango.entries.feed import FeedEntry
+from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
 from raftdjango.node.archiving.notes import FILE_NAME, Notes
 from raftdjango.node.archiving.times import CommitTimes
+from raftdjango.node.context import Part
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_KEPT_BYTES, LOG_COMPACT_BYTES
+from raftdjango.node.problems import Kind
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.tasks import every, offload
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Iterator
     from pathlib import Path
 
-    from raftcore.storage.protocol import LogReader
     from raftcore.types import Entry
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.raft.state import GroupState
@@ -42,48 +43,39 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 
-class FeedGap(Exception):
-    """This node cannot give the entries that were asked for. Another node may."""
+CLOSE_S = 5.0
 
 
-@dataclass(slots=True)
-class Reader:
-    """One who follows the feed."""
-
-    name: str
-    """What the node's log calls it."""
-    index: int
-    """The reader needs no entry up to this one. Its owner sets this, from any thread."""
-    is_let_go: bool = False
-    """Whether it is so far behind that the log is not kept for it."""
+def remove_notes(group_dir: Path) -> None:
+    """Delete the notes of an earlier run, which no archive reads or another database has made."""
+    with suppress(OSError):
+        Notes(group_dir / FILE_NAME).remove()
 
 
-class Feed:
-    """The feed of one group on this node."""
+class Feed(Part):
+    """The feed of one group on this node. Create it before the applier starts."""
 
-    def __init__(
-        self,
-        state: GroupState,
-        log: LogReader,
-        group_dir: Path,
-        *,
-        rejected: Callable[[], Mapping[int, str]],
-    ) -> None:
-        """`rejected()` has the reasons of the entries that all nodes have rejected, by index."""
-        self._state = state
-        self._log = log
-        self._rejected = rejected
-        self._notes = Notes(group_dir / FILE_NAME)
+    def __init__(self, state: GroupState) -> None:
+        self._state, self._log = state, state.opened.store
+        self._notes = Notes(state.folder / FILE_NAME)
         self._times = CommitTimes(monotonic_ms)
-        self._readers: list[Reader] = []
+        self.read_index = 0
+        """The archive needs no entry up to this one. Any thread may set it."""
+        self._is_let_go = False
+        """Whether the archive is so far behind that the log is not kept for it."""
         self._queued: deque[tuple[list[Applied], int, int]] = deque()
         """Batches with their last term, and the time at which they were applied, or 0 if late."""
         self._lock = threading.Lock()
-        self._noting: asyncio.Future[None] | None = None
+        self._noting: asyncio.Task[None] | None = None
         self._is_closed = self._has_failed = False
         self._first = state.applied_index + 1
         self.last_index = state.applied_index
         """The last entry that can be read. `catch_up()` brings it to the applied index."""
+        try:
+            self._resume(state.opened.connection, state.opened.applier.state)
+        except (sqlite3.Error, StorageError, OSError) as error:
+            self.last_index = state.applied_index
+            self._begin_anew(error)
 
     @property
     def first_index(self) -> int:
@@ -92,61 +84,41 @@ class Feed:
 
     # -- on the event loop ---------------------------------------------------------------------
 
-    def register(self, name: str) -> Reader:
-        """Add a reader, before `start`. It needs all that the feed has until it says otherwise."""
-        self._readers.append(reader := Reader(name, 0))
-        return reader
+    async def run(self) -> None:
+        await every(1.0, self._note_queued)
 
-    def start(self, database: sqlite3.Connection, applied: AppliedState) -> None:
-        """Take over the notes of the last run. Call this before the applier starts."""
-        if not self._readers or self._state.is_from_copy:
-            self._remove_notes()
-            return
-        try:
-            self._resume(database, applied)
-        except (sqlite3.Error, StorageError, OSError) as error:
-            self.last_index = applied.applied_index
-            self._begin_anew(error)
+    async def close(self) -> None:
+        """Note what is queued, and close the file."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                await offload(self._close)
 
     def on_applied(self, batch: AppliedBatch) -> None:
         """Queue an applied batch."""
-        if self._readers:
-            state = self._state
-            is_live = state.has_caught_up and batch.last_term == state.term
-            self._queued.append((batch.applied, batch.last_term, is_live and monotonic_ms()))
-
-    def tick(self) -> None:
-        """Have the queued batches noted, even while no reader asks for them."""
-        if self._queued and (self._noting is None or self._noting.done()):
-            self._noting = asyncio.ensure_future(asyncio.to_thread(self.catch_up))
-
-    async def close(self, timeout_s: float) -> None:
-        """Note what is queued, and close the file. Call this while the log is still open."""
-        if self._readers:
-            await asyncio.wait(
-                [asyncio.create_task(asyncio.to_thread(self._close))], timeout=timeout_s
-            )
+        is_live = self._state.has_caught_up and batch.last_term == self._state.term
+        self._queued.append((batch.applied, batch.last_term, is_live and monotonic_ms()))
 
     def unneeded_index(self, index: int) -> int:
-        """Return the last entry up to `index` that the log need not keep for a reader."""
-        # On a disk that is nearly full, writes matter more than readers.
-        kept_bytes = LOG_COMPACT_BYTES if self._state.disk_low else FEED_KEPT_BYTES
-        for reader in self._readers:
-            read = max(reader.index, self.first_index - 1)
-            unread = self._log.bytes_after(read) - self._log.bytes_after(index)
-            was_let_go, reader.is_let_go = reader.is_let_go, unread > kept_bytes
-            if not reader.is_let_go:
-                index = min(index, read)
-            elif not was_let_go:
-                logger.error(
-                    "Group %s: %s has not read the %d MiB of entries after entry %d. This node "
-                    "stops keeping them for it.",
-                    self._state.name,
-                    reader.name,
-                    unread >> 20,
-                    read,
-                )
-        return index
+        """Return the last entry up to `index` that the log need not keep for the archive."""
+        # On a disk that is nearly full, writes matter more than the archive.
+        kept_bytes = LOG_COMPACT_BYTES if self._state.problems[Kind.DISK_LOW] else FEED_KEPT_BYTES
+        read = max(self.read_index, self.first_index - 1)
+        unread = self._log.bytes_after(read) - self._log.bytes_after(index)
+        was_let_go, self._is_let_go = self._is_let_go, unread > kept_bytes
+        if self._is_let_go and not was_let_go:
+            logger.error(
+                "Group %s: the archive has not read the %d MiB of entries after entry %d. This "
+                "node stops keeping them for it.",
+                self._state.name,
+                unread >> 20,
+                read,
+            )
+        return index if self._is_let_go else min(index, read)
+
+    def _note_queued(self) -> None:
+        """Have the queued batches noted, even while the archive does not ask for them."""
+        if self._queued and (self._noting is None or self._noting.done()):
+            self._noting = self._state.tasks.start(offload(self.catch_up))
 
     # -- in threads ----------------------------------------------------------------------------
 
@@ -156,10 +128,7 @@ class Feed:
         """
         if after >= self.last_index:
             return []
-        try:
-            entries = self._log.entries(after + 1, self.last_index, bytes_max)
-        except (IndexError, StorageError, OSError) as error:
-            raise FeedGap(f"its log cannot give entry {after + 1} ({error})") from error
+        entries = read_log(self._log, after, self.last_index, bytes_max)
         with self._lock:
             if self._is_closed or after + 1 < self._first:
                 raise FeedGap(f"it does not have the verdict of entry {after + 1}")
@@ -168,27 +137,13 @@ class Feed:
             except sqlite3.Error as error:
                 self._begin_anew(error)
                 raise FeedGap(str(error)) from error
-        command = EntryKind.COMMAND
-        return [
-            FeedEntry(
-                each.index,
-                each.term,
-                each.time_ms,
-                time_ms,
-                each.data if each.kind is command else None,
-                verdict,
-                rejection,
-            )
-            for each, (time_ms, verdict, rejection) in zip(entries, notes, strict=True)
-        ]
+        return [feed_entry(each, *note) for each, note in zip(entries, notes, strict=True)]
 
     def cluster_ms(self, index: int) -> int | None:
         """Return the cluster time of an applied entry, or None if this node does not know it."""
-        if (snapshot := self._log.snapshot) is not None and snapshot.index == index:
-            return snapshot.time_ms
-        with suppress(IndexError, StorageError, OSError):
+        with suppress(FeedGap):
             if index <= self.last_index:
-                return self._log.entries(index, index, 1)[0].time_ms
+                return term_and_time(self._log, index)[1]
         return None
 
     def catch_up(self) -> None:
@@ -223,7 +178,11 @@ class Feed:
 
     def _note(self, entries: list[Applied]) -> None:
         first, last = entries[0].index, entries[-1].index
-        times, rejected, term_of = self._times, self._rejected(), self._log.term
+        times, rejected, term_of = (
+            self._times,
+            self._state.opened.rejections.rejected,
+            self._log.term,
+        )
         term = term_of(last)
         is_one_term = term_of(first) == term
         times.read_clock()
@@ -272,11 +231,11 @@ class Feed:
     def _begin_anew(self, error: Exception) -> None:
         if not self._has_failed:
             logger.warning(
-                "Group %s: %s cannot be used, so this node gives no entry up to %d to %s: %s",
+                "Group %s: %s cannot be used, so this node gives no entry up to %d to the "
+                "archive: %s",
                 self._state.name,
                 FILE_NAME,
                 self.last_index,
-                " or ".join(reader.name for reader in self._readers),
                 error,
             )
         self._has_failed = True

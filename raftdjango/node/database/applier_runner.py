@@ -18,7 +18,7 @@ import time
 from collections import deque
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from raftcore.types import EntryKind, data_bytes
 from raftdjango.applier import EnvironmentFault, Locked, LogEntry
@@ -33,6 +33,7 @@ from raftdjango.node.limits import (
     APPLY_INLINE_S,
 )
 from raftdjango.node.pace import Pace
+from raftdjango.node.tasks import post
 
 if TYPE_CHECKING:
     import asyncio
@@ -72,6 +73,14 @@ class AppliedBatch:
     """The member to which an entry of the batch wants leadership transferred, if any."""
 
 
+class ApplierOwner(Protocol):
+    """Who hears of the applier's results, on the event loop."""
+
+    def on_applied(self, batch: AppliedBatch) -> None: ...
+
+    def on_applier_fault(self, error: BaseException) -> None: ...
+
+
 class ApplierRunner:
     """Runs the applier of one group, on the event loop or in a thread."""
 
@@ -79,19 +88,17 @@ class ApplierRunner:
         self,
         applier: Applier,
         loop: asyncio.AbstractEventLoop,
+        owner: ApplierOwner,
         *,
         members: Callable[[], tuple[MemberRow, ...]],
-        on_applied: Callable[[AppliedBatch], None],
-        on_fault: Callable[[BaseException], None],
         name: str,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`members` is called in the thread that applies. The other callbacks run on the loop."""
+        """`members` is called in the thread that applies."""
         self._applier = applier
         self._loop = loop
         self._members = members
-        self._on_applied = on_applied
-        self._on_fault = on_fault
+        self._owner = owner
         self._now = now
         self._batches = THREAD_IN_A_ROW
         self._pace = Pace(APPLY_INLINE_S)
@@ -105,7 +112,7 @@ class ApplierRunner:
         """The index of the last entry that was queued for the thread."""
         self._reported_index = 0
         """The index of the last entry whose result the event loop has received from the thread."""
-        self._ended = False
+        self.has_ended = False
         """Whether the runner has stopped or failed. It then begins no further batch."""
         self.winners = ConflictWinners()
         self._put_bytes = 0
@@ -120,7 +127,7 @@ class ApplierRunner:
 
     def put(self, entries: Sequence[Entry]) -> None:
         """Apply committed entries now, or queue them for the thread. Call this on the loop."""
-        if self._ended:
+        if self.has_ended:
             return
         size = data_bytes(entries)
         self._put_bytes += size
@@ -147,10 +154,10 @@ class ApplierRunner:
 
         The remaining entries stay in the log, and are applied at the next start.
         """
-        self._ended = True
+        self.has_ended = True
         self._queue.put(())
 
-    def join(self, timeout_s: float) -> bool:
+    def join(self, timeout_s: float | None) -> bool:
         """Wait for the thread to end after `stop`. Return False if it did not end in time."""
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
@@ -183,7 +190,7 @@ class ApplierRunner:
 
     def _report(self, done: AppliedBatch) -> None:
         try:
-            self._on_applied(done)
+            self._owner.on_applied(done)
         except Exception as error:
             # Workers and the core would wait in vain for this batch, so this is a fault.
             logger.exception("What was applied could not be told.")
@@ -191,20 +198,20 @@ class ApplierRunner:
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        self._ended = True
+        self.has_ended = True
         # Nothing counts as pending now, so a leader that cannot apply still appends for the others.
         self._put_bytes = self._done_bytes
-        self._on_fault(error)
+        self._owner.on_applier_fault(error)
 
     # -- on the thread -------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
-            while not self._ended:
+            while not self.has_ended:
                 if batch := self._next_batch():
                     self._apply(batch)
         except BaseException as error:
-            self._post(self._fail, error)
+            post(self._loop, self._fail, error)
 
     def _next_batch(self) -> list[Entry]:
         """Return as many pending entries as fit into a batch. Wait if there are none."""
@@ -237,7 +244,7 @@ class ApplierRunner:
                     self._post_batch(batch[:count], fault.applied)
                 if not isinstance(fault, Locked):
                     raise
-                if self._ended:
+                if self.has_ended:
                     return
                 self.locked_since = self.locked_since or time.monotonic()
                 batch = batch[count:]
@@ -252,13 +259,7 @@ class ApplierRunner:
         self._done.append(self._summarize(batch, applied))
         if not self._is_delivery_posted:
             self._is_delivery_posted = True
-            self._post(self._deliver)
-
-    def _post(self, callback: Callable[..., None], *arguments: object) -> None:
-        try:
-            self._loop.call_soon_threadsafe(callback, *arguments)
-        except RuntimeError:  # The loop is closed: the node has stopped without waiting.
-            return
+            post(self._loop, self._deliver)
 
     # -- on whichever has entries --------------------------------------------------------------
 

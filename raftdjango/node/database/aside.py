@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import remove_database
 from raftdjango.files.durable import sync_folder
-from raftdjango.node.raft.stuck import record
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -53,28 +52,6 @@ def set_database_aside(database: Path, label: str = "damaged") -> Path | None:
         database.touch(0o600)
         shutil.copymode(kept, database)
     sync_folder(database.parent)
-    return kept
-
-
-def set_log_aside(group_dir: Path) -> Path | None:
-    """Move the log and what belongs to it away. Return where, if there was a log."""
-    log, kept = group_dir / "log", None
-    if files := sorted(path for path in log.glob("*") if path.name != "lock"):
-        kept = group_dir / "log.damaged-1"
-        if kept.exists():
-            kept = group_dir / "log.damaged-2"
-            shutil.rmtree(kept, ignore_errors=True)
-        # If `log` is a link to another disk, the next log has to be on that disk, too.
-        kept.mkdir()
-        for path in files:
-            shutil.move(path, kept)
-        with suppress(OSError):
-            shutil.copy(group_dir / "identity.json", kept)
-        sync_folder(kept)
-        sync_folder(log)
-    for name in ("peers.json", record.FILE_NAME):
-        (group_dir / name).unlink(missing_ok=True)
-    sync_folder(group_dir)
     return kept
 
 

@@ -1,59 +1,50 @@
-"""Compares this node's database with the other members', and takes it out of service if it differs.
+"""Compares this node's database with other nodes', as of one entry of the log.
 
-When a node applies a `Compare` entry, a background thread computes a digest of each table as of
-that entry, and asks the other members for theirs. A node whose digests differ from the majority's
-leaves service: it accepts no writes and serves no snapshots until it has installed another member's
-snapshot. With `AUTO_RESYNC` it fetches that snapshot by itself. Before the digests, SQLite checks
-the file for damage, which the node always heals by itself.
+When a node applies a `Compare` entry, a thread has SQLite check the file for damage, and computes a
+digest of each table. Such an entry is proposed on a schedule, at an operator's request, and by a
+node that notices that another program has written to its database.
 
-A `Compare` entry is proposed on a schedule, at an operator's request, and when a node notices that
-another program has written to its database.
+Whom a node believes is up to its role: see `members/majority.py` and `replica/comparing.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-import json
 import logging
-import threading
 import time
-import zlib
+from abc import ABC, abstractmethod
 from collections import Counter
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftcore.types import Role
-from raftdjango.applier import open_database
+from raftdjango.applier import open_snapshot
 from raftdjango.applier.digests import tables_digest, user_tables
-from raftdjango.entries import RESTORE_LEVEL, Compare
-from raftdjango.node.database.divergence_marker import (
-    COPIES_MAX,
-    DivergenceMarker,
-    read_marker,
-    write_marker,
-)
-from raftdjango.node.link.copy_client import CopyClient, CopyClients
+from raftdjango.node.context import Part
+from raftdjango.node.database.divergence_marker import DivergenceMarker, read_marker, write_marker
+from raftdjango.node.link.calls import Declined, GetDigests
+from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.tasks import back_off, every, offload, post
 from raftdjango.sql.integrity import find_damage
 from raftdjango.system_tables.schema import existing_system_tables
-from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
-    from raftdjango.node.raft.opening import OpenedGroup
-    from raftdjango.node.raft.proposals.pending import Proposals
-    from raftdjango.node.raft.state import GroupState
-
-    Digests = Mapping[str, str]
+    from raftdjango.node.context import Context, Handlers
+    from raftdjango.node.database.damage import DamageWatch
+    from raftdjango.node.database.local import LocalDatabase
+    from raftdjango.node.link.remote import Callee
+    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 
-BY_HAND = "have it take another's copy: manage.py raftctl resync"
+Digests = dict[str, str]
+
 SCHEMA = "(schema)"
 """The name under which the digest of the schema is listed among those of the tables."""
 KEPT_MAX = 4
@@ -63,322 +54,174 @@ AT_ONCE_MAX = 2
 resetting its write-ahead log.
 """
 POLL_S = 0.5
-RETRY_S = 900.0
-"""A suspect node proposes another comparison if the last one has no result after this time."""
-RETRY_SOON_S = 10.0
-"""The shorter delay if the other program has written again, or the cluster's level is too low."""
-HOUR_MS = 3_600_000
 PEER_TIMEOUT_S = 600.0
 """How long to wait for a peer's digests, which may take as long to compute as this node's."""
+RETRY_S = 10.0, 900.0
+"""The first and the longest pause between the comparisons that a suspect node proposes. It grows,
+since all machines read all their rows each time.
+"""
 
 
-class Verifier:
-    """Runs the comparisons of one group. The section headings say which thread calls what."""
+class Comparer(Part, ABC):
+    """Runs the comparisons of one group. Only `_begin` and `_compute` run off the event loop."""
 
-    def __init__(
-        self,
-        state: GroupState,
-        opened: OpenedGroup,
-        proposals: Proposals,
-        *,
-        leave_service: Callable[[str], None],
-        fetch_snapshot: Callable[[], None],
-        reopen: Callable[[], None],
-        on_damage: Callable[[str], None],
-    ) -> None:
-        """`leave_service(why)` makes the group refuse requests until it is reopened.
-
-        `reopen` reopens it with the same database, and `fetch_snapshot` with another member's.
-        """
-        self._state = state
-        self._roster = opened.roster
-        self._proposals = proposals
-        self._refuse_requests = leave_service
-        self._fetch_snapshot = fetch_snapshot
-        self._reopen = reopen
-        self._on_damage = on_damage
-        self._opened = opened
-        self._loop = asyncio.get_running_loop()
-        self._lock = threading.Lock()
+    def __init__(self, context: Context, database: LocalDatabase, watch: DamageWatch) -> None:
+        self._context, self._tasks = context, context.tasks
+        self._watch = watch
+        self._loop = loop = asyncio.get_running_loop()
         self._digests: dict[int, Digests | None] = {}
         """This node's digests by the index of the `Compare` entry; None while they are computed."""
-        self._stop = threading.Event()
-        self._marker = read_marker(opened.group_dir)
+        self._failed = 0, ""
+        """The index of the last comparison that failed, and why."""
+        self._running = 0
+        self._propose_at, self._pauses = 0.0, back_off(*RETRY_S)
+        self._take_marker(read_marker(context.folder))
         self.foreign_write_after = 0
         """The applied index at another program's last write. Only a later comparison can clear the
         suspicion.
         """
-        self.differs = ""
-        """Why this node is out of service; empty while it serves."""
         self.equal_at = 0
         """The index of the last comparison that found this database equal to the others."""
-        self._is_resyncing = False
-        self._failed = 0, ""
-        """The index of the last comparison that failed, and why."""
-        self._timer: asyncio.TimerHandle | None = None
-        self._period = self._period_at(opened.applier.state.time_ms)
         self.on_comparison: Callable[[int, Future[bool]], None] = lambda index, is_equal: None
         """Called as a comparison begins, while the database is as of its entry."""
-        opened.applier.on_compare = self._begin
-        opened.applier.on_foreign_write = self._on_foreign_write
+        applier = database.applier
+        applier.on_compare = self._begin
+        applier.on_foreign_write = lambda: post(loop, self._suspect, applier.state.applied_index)
 
-    def start(self) -> None:
-        """Act on the divergence marker that the last run has left."""
-        if self._marker.differs:
-            self._leave_service()
-        self._compare_if_suspect()
+    @abstractmethod
+    def propose(self) -> bool:
+        """Propose a `Compare` entry. Return False if that is not possible now."""
 
-    def stop(self) -> None:
-        """Interrupt the running comparisons, and begin no more."""
-        self._stop.set()
+    @abstractmethod
+    async def _judge(self, index: int, mine: Digests) -> list[str] | None:
+        """Return the tables in which this database is wrong, or None if that cannot be told."""
 
-    def tick(self, cluster_time_ms: int) -> None:
-        """As the leader, propose the scheduled comparison when it is due.
+    @abstractmethod
+    def _on_different(self, tables: str) -> None:
+        """Take the database out of service."""
 
-        Followers track the schedule too, so that a new leader does not repeat a comparison.
-        """
-        before, self._period = self._period, self._period_at(cluster_time_ms)
-        if self._period > before and self._state.role is Role.LEADER and self._others():
-            self.propose_comparison()
+    def handlers(self) -> Handlers:
+        return {GetDigests: self.give_digests}
 
-    def answer(self, request: CopyPart) -> CopyPart | None:
-        """Answer a request for digests or for a resync. Request threads call this.
+    async def run(self) -> None:
+        await every(1.0, self._propose_if_suspect)
 
-        Any other request asks for a snapshot: refuse it if this database may be wrong, and
-        otherwise return None.
-        """
-        if request.compared:
-            return self._answer_digests(request.compared)
-        if request.resync:
-            return self._answer_resync()
-        why = self.differs or self._state.damage
-        if self._marker.has_lost_commits:
-            why = why or "its database has lost commits, and is being compared"
-        elif self._marker.is_suspect:
-            why = why or "another program has written to its database, which is being compared"
-        return CopyPart(refusal=why) if why else None
+    def status(self) -> Status:
+        return {"suspect": self._marker.is_suspect, "compared_index": self.equal_at or None}
 
-    def _answer_digests(self, index: int) -> CopyPart:
-        """Return the digests as of this entry. An empty response means "ask again"."""
-        if self._roster.is_left_out:
-            return CopyPart(refusal="it waits to be let into the cluster")
-        with self._lock:
-            if index == self._failed[0]:
-                return CopyPart(refusal=f"its comparison failed: {self._failed[1]}")
-            if index not in self._digests and (fault := self._state.applier_fault):
-                return CopyPart(refusal=f"it has stopped applying: {fault}")
-            if index not in self._digests and index >= self._opened.applier.state.applied_index:
-                return CopyPart()  # This node has yet to apply the entry.
-            if index not in self._digests:
-                return CopyPart(refusal=f"it has made no comparison at entry {index}")
-            digests = self._digests[index]
-        return CopyPart(data=b"" if digests is None else json.dumps(digests).encode())
+    async def give_digests(self, call: GetDigests, caller: object) -> Digests | None:
+        """Return the digests as of an entry, or None if they are yet to come."""
+        index, context = call.compared, self._context
+        if index == self._failed[0]:
+            raise Declined(f"its comparison failed: {self._failed[1]}")
+        why = context.problems.blocking(Blocks.APPLYING) or context.problems[Kind.DAMAGED]
+        if index not in self._digests and why:
+            raise Declined(why)
+        if index not in self._digests and index < context.applied_index:
+            raise Declined(f"it has made no comparison at entry {index}")
+        return self._digests.get(index)
 
-    def _answer_resync(self) -> CopyPart:
-        if not self._state.cluster_id:
-            # The node gets a snapshot when it is let in, and must not wait for a second one.
-            return CopyPart(refusal="it is in no cluster yet")
-        if not self._others():
-            return CopyPart(refusal="there is no other member to take a copy from")
-        self._call_on_loop(self.resync)
-        return CopyPart()
+    async def give_confirmed_digests(self, call: GetDigests, caller: object) -> Digests | None:
+        """Do the same for a replica, which believes them. So others must have confirmed them."""
+        digests = await self.give_digests(call, caller)
+        return digests if self.equal_at >= call.compared else None
 
-    def _call_on_loop(self, call: Callable[..., None], *arguments: object) -> None:
-        with suppress(RuntimeError):  # The node has stopped and closed its event loop.
-            self._loop.call_soon_threadsafe(call, *arguments)
-
-    @property
-    def is_suspect(self) -> bool:
-        """Whether the database awaits a comparison, as it does after another program's write."""
-        return self._marker.is_suspect
-
-    # -- in the thread that applies ----------------------------------------------------------------
-
-    def _on_foreign_write(self) -> None:
-        self._call_on_loop(self._mark_suspect, self._opened.applier.state.applied_index)
+    # -- one comparison ------------------------------------------------------------------------
 
     def _begin(self, index: int) -> None:
-        """Begin a read transaction as of entry `index`, and compare in a new thread.
-
-        The applier applies nothing further until this returns.
-        """
-        with self._lock:
-            busy = sum(digests is None for digests in self._digests.values())
-            if busy >= AT_ONCE_MAX or self._stop.is_set():
-                return
+        """Begin a read transaction as of entry `index`. The applier waits until this returns."""
+        tasks = self._tasks
+        if list(self._digests.values()).count(None) < AT_ONCE_MAX and not tasks.is_closed:
+            connection = open_snapshot(self._context.database)
             self._digests[index] = None
-            while len(self._digests) > KEPT_MAX:
-                del self._digests[min(self._digests)]
-        connection = open_database(self._opened.database, for_applier=False)
-        connection.execute("BEGIN")
-        connection.execute("SELECT 1 FROM main.sqlite_master").fetchall()
-        is_equal: Future[bool] = Future()
-        self.on_comparison(index, is_equal)
+            is_equal: Future[bool] = Future()
+            self.on_comparison(index, is_equal)
+            post(self._loop, lambda: tasks.start(self._compare(index, connection, is_equal)))
 
-        def run() -> None:
-            self._run(index, connection)
-            self._call_on_loop(lambda: is_equal.set_result(self.equal_at == index))
-
-        threading.Thread(target=run, name="raft-compare", daemon=True).start()
-
-    # -- in a thread of its own --------------------------------------------------------------------
-
-    def _run(self, index: int, connection: sqlite3.Connection) -> None:
+    async def _compare(
+        self, index: int, connection: sqlite3.Connection, is_equal: Future[bool]
+    ) -> None:
+        for old in sorted(self._digests)[:-KEPT_MAX]:
+            del self._digests[old]
+        self._running += 1
         try:
-            with closing(connection):
-                self._check_for_damage(connection)
-                mine = digests_of(connection, self._pause)
-            with self._lock:
-                self._digests[index] = mine
-            different = self._compare(index, mine)
+            mine = self._digests[index] = await offload(self._compute, connection)
+            different = await self._judge(index, mine)
         except Exception as error:
-            with self._lock:
-                self._digests.pop(index, None)
-                self._failed = index, str(error)
-            if not self._stop.is_set():
-                logger.warning("A comparison of %s failed: %s", self._opened.database, error)
+            self._digests.pop(index, None)
+            self._failed = index, str(error)
+            logger.warning("A comparison of %s failed: %s", self._context.database, error)
+        else:
+            if different is not None and not self._context.must_reopen.is_set():
+                self._on_compared(index, different)
+        finally:
+            self._running -= 1
+            is_equal.set_result(self.equal_at == index)
+
+    def _compute(self, connection: sqlite3.Connection) -> Digests:
+        def pause() -> None:
+            time.sleep(0.001)  # This leaves the processor to the workers.
+            self._tasks.check()
+
+        with closing(connection):
+            # The digests do not read indexes and free pages.
+            if finding := find_damage(connection):
+                post(self._loop, self._watch.on_damage, finding)
+                raise OSError(f"its database is damaged ({finding})")
+            return digests_of(connection, pause)
+
+    def _on_compared(self, index: int, different: list[str]) -> None:
+        if different:
+            self._on_different(", ".join(different))
             return
-        if different is not None and not self._stop.is_set():
-            self._call_on_loop(self._on_compared, index, different)
+        self._propose_at, self._pauses = self._context.now() + RETRY_S[0], back_off(*RETRY_S)
+        if index > self.foreign_write_after:
+            self._on_equal(index)
 
-    def _check_for_damage(self, connection: sqlite3.Connection) -> None:
-        """Check what the digests do not read, such as indexes and free pages."""
-        if finding := find_damage(connection):
-            self._call_on_loop(self._on_damage, finding)
-            raise OSError(f"its database is damaged ({finding})")
+    def _on_equal(self, index: int) -> None:
+        name, self.equal_at = self._context.name, index
+        logger.info("Group %s: at entry %d the database is as the others'", name, index)
+        self._save_marker(DivergenceMarker(copied_at=self._marker.copied_at))
 
-    def _pause(self) -> None:
-        """Sleep briefly to leave the processor to the workers. Raise if the node is stopping."""
-        if self._stop.wait(0.001):
-            raise InterruptedError("this node is being stopped")
+    # -- a suspect database --------------------------------------------------------------------
 
-    def _compare(self, index: int, mine: Digests) -> list[str] | None:
-        """Return the tables in which this node differs from the majority, or None if undecided."""
-        lines = CopyClients(self._opened.settings, self._state.name)
-        theirs: list[Digests] = []
-        if not (others := self._others()):
-            return []  # The only node of a cluster is right by definition.
-        for name, address in others:
-            try:
-                with closing(lines.to(name, address)) as line:
-                    theirs.append(ask_digests(line, index, self._stop.wait))
-            except OSError as error:
-                logger.info("%s does not take part in a comparison: %s", name, error)
-        odd = diverging_tables(mine, theirs, suspect=self._marker.is_suspect)
-        if not odd and (unsure := diverging_tables(mine, theirs, suspect=True)):
-            logger.critical(
-                "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells "
-                "which is right. On a machine whose database is wrong: manage.py raftctl resync.",
-                self._state.name,
-                index,
-                ", ".join(unsure),
-            )
-            return None
-        return odd if theirs else None
-
-    def _others(self) -> list[tuple[str, Sequence[str]]]:
-        roster = self._roster
-        me = self._opened.settings.node_id
-        return [(name, roster.addresses(name)) for name in sorted(roster.members) if name != me]
-
-    # -- on the loop -------------------------------------------------------------------------------
-
-    def _period_at(self, cluster_time_ms: int) -> int:
-        """Return the number of the scheduled interval that contains this time.
-
-        Each group's intervals have their own offset, so that groups do not all compare at once.
-        """
-        every_ms = int(self._opened.settings.verify_hours * HOUR_MS)
-        shift_ms = zlib.crc32(self._state.name.encode()) % max(every_ms, 1)
-        return (cluster_time_ms + shift_ms) // every_ms if every_ms else 0
-
-    def propose_comparison(self) -> bool:
-        """Propose a `Compare` entry. Return False if the cluster's level is too low for it."""
-        if self._state.level < RESTORE_LEVEL:
-            return False
-        self._proposals.submit_own(Compare())
-        return True
-
-    def _save_marker(self, marker: DivergenceMarker) -> None:
-        if marker != self._marker:
-            self._marker = marker
-            # This is rare, so the event loop may wait for the disk.
-            write_marker(self._opened.group_dir, marker)
-
-    def _mark_suspect(self, applied_index: int) -> None:
-        state, database = self._state, self._opened.database
-        self.foreign_write_after = applied_index
-        if self._marker.is_suspect or self.differs:
+    def _suspect(self, applied_index: int) -> None:
+        context, self.foreign_write_after = self._context, applied_index
+        if self._marker.is_suspect or self._marker.differs or self._tasks.is_closed:
             return
         logger.warning(
             "Group %s: another program has written to %s. Only Django may do that: what it "
             "changed is not on the other nodes. The database is compared with theirs. (Rarely, a "
             "large migration on this machine looks the same; the comparison then finds nothing.)",
-            state.name,
-            database,
+            context.name,
+            context.database,
         )
-        if self._others():
+        if not context.is_alone:
             self._save_marker(replace(self._marker, is_suspect=True))
-            self._compare_if_suspect()
+            self._propose_at = 0.0
+            self._propose_if_suspect()
 
-    def _compare_if_suspect(self) -> None:
-        """Propose a comparison, and keep proposing one for as long as the database is suspect."""
-        if self._marker.is_suspect and not self._stop.is_set():
-            self._retry_in(RETRY_S if self.propose_comparison() else RETRY_SOON_S)
+    def _propose_if_suspect(self) -> None:
+        now = self._context.now()
+        is_due = self._marker.is_suspect and not self._running and now >= self._propose_at
+        if is_due and self.propose():
+            self._propose_at = now + next(self._pauses)
 
-    def _retry_in(self, delay_s: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._loop.call_later(delay_s, self._compare_if_suspect)
+    def _save_marker(self, marker: DivergenceMarker) -> None:
+        if marker != self._marker:
+            self._take_marker(marker)
+            try:
+                write_marker(self._context.folder, marker)  # This is rare, so the loop may wait.
+            except OSError as error:
+                logger.warning("The result of a comparison will not outlast a restart: %s", error)
 
-    def _on_compared(self, index: int, different: list[str]) -> None:
-        state, marker = self._state, self._marker
-        if self._is_resyncing:
-            return
-        if different and marker.has_lost_commits:
-            self._on_damage(f"it has lost commits, and differs in {', '.join(different)}")
-        elif different:
-            differs = f"its database differs from the other nodes' in {', '.join(different)}"
-            copied_at = marker.copied_at
-            if self._opened.settings.auto_resync and not marker.differs:
-                # Count one snapshot, however often this node restarts before it is installed.
-                copied_at = (*marker.recent_copies(now_ms := state.cluster_time_ms()), now_ms)
-            # The database is now known to differ, so it is no longer merely suspect.
-            self._save_marker(DivergenceMarker(differs=differs, copied_at=copied_at))
-            self._leave_service()
-        elif index > self.foreign_write_after:
-            self.equal_at = index
-            logger.info("Group %s: at entry %d the database is as the others'", state.name, index)
-            self._save_marker(DivergenceMarker(copied_at=marker.copied_at))
-            if marker.differs:  # A restore has made the databases equal again.
-                self._reopen()
-        else:
-            self._retry_in(RETRY_SOON_S)
-
-    def _leave_service(self) -> None:
-        """Refuse requests until a snapshot is installed, and fetch one if the settings allow it."""
-        state, marker = self._state, self._marker
-        if not self._opened.settings.auto_resync:
-            self.differs = f"{marker.differs}; {BY_HAND} {state.machine}"
-        elif len(marker.recent_copies(state.cluster_time_ms())) > COPIES_MAX:
-            self.differs = (
-                f"{marker.differs}, again after {COPIES_MAX} copies of another's within a day: "
-                f"find the program that writes to it, or replace the disk; then {BY_HAND} "
-                f"{state.machine}"
-            )
-        else:
-            self.differs = f"{marker.differs}; it takes another's copy"
-            self._begin_resync()
-        self._refuse_requests(self.differs)
-
-    def resync(self) -> None:
-        """Fetch another member's snapshot. The group is not ready until that is installed."""
-        self.differs = "it takes a copy of another node's database"
-        self._begin_resync()
-
-    def _begin_resync(self) -> None:
-        self._is_resyncing = True
-        self._fetch_snapshot()
+    def _take_marker(self, marker: DivergenceMarker) -> None:
+        self._marker, why = marker, ""
+        if marker.has_lost_commits:
+            why = "its database has lost commits, and is being compared"
+        elif marker.is_suspect:
+            why = "another program has written to its database, which is being compared"
+        self._context.problems[Kind.SUSPECT] = why
 
 
 def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Digests:
@@ -395,16 +238,13 @@ def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Dig
     return digests
 
 
-def ask_digests(line: CopyClient, index: int, wait: Callable[[float], object]) -> Digests:
-    """Poll a node until it has its digests as of entry `index`, or raise `OSError`.
-
-    `wait(seconds)` sleeps between two requests, and returns true to give up.
-    """
+async def digests_at(node: Callee, index: int) -> Digests:
+    """Ask a node until it has its digests as of entry `index`, or raise `OSError`."""
     give_up_at = time.monotonic() + PEER_TIMEOUT_S
-    while not (data := line.ask(CopyPart(compared=index)).data):
-        if wait(POLL_S) or time.monotonic() > give_up_at:
+    while (digests := await node.call(GetDigests(index))) is None:
+        if time.monotonic() > give_up_at:
             raise OSError("it takes too long")
-    digests: Digests = json.loads(data)
+        await asyncio.sleep(POLL_S)
     return digests
 
 

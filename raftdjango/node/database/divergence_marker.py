@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftdjango.files.durable import write_atomically
+from raftdjango.node.compat import says_forked
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,6 +38,8 @@ class DivergenceMarker:
     """The cluster times at which the node has fetched a snapshot by itself."""
     has_lost_commits: bool = False
     """Whether the database is suspect because it has lost commits. A difference is then damage."""
+    has_forked: bool = False
+    """Whether a replica's database differs because the cluster's history has changed."""
 
     def recent_copies(self, now_ms: int) -> tuple[int, ...]:
         """Return the times in `copied_at` that are less than a day old."""
@@ -48,10 +51,12 @@ def read_marker(group_dir: Path) -> DivergenceMarker:
     path = group_dir / FILE
     try:
         found = json.loads(path.read_text(encoding="utf-8"))
-        copied_at = tuple(map(int, found["copied_at"]))
-        has_lost_commits = bool(found.get("has_lost_commits"))
         return DivergenceMarker(
-            bool(found["is_suspect"]), str(found["differs"]), copied_at, has_lost_commits
+            bool(found["is_suspect"]),
+            str(found["differs"]),
+            tuple(map(int, found["copied_at"])),
+            bool(found.get("has_lost_commits")),
+            bool(found.get("has_forked", says_forked(found["differs"]))),
         )
     except FileNotFoundError:
         return DivergenceMarker()

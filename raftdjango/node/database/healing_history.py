@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -27,15 +26,9 @@ class HealingHistory:
         self._group = group
         self._machine = machine
         self._begun_at: list[float] = []
-        self.last = ""
-        """The line about the last healing, for the status."""
 
-    def on_damage(self, reason: str) -> None:
-        """Log what is wrong, and what the node does about it."""
-        logger.critical("Group %s, node %s: %s.", self._group, self._machine, reason)
-
-    async def pause(self, stop: asyncio.Event) -> bool:
-        """Wait until the next copy is allowed. Return False if `stop` is set."""
+    async def pause(self) -> None:
+        """Wait until the next copy is allowed."""
         now = time.monotonic()
         self._begun_at = [*(at for at in self._begun_at if now - at < HOUR_S), now]
         if (pause_s := PAUSE_S * (len(self._begun_at) - AT_ONCE_MAX)) > 0:
@@ -47,13 +40,12 @@ class HealingHistory:
                 len(self._begun_at),
                 pause_s,
             )
-            with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), pause_s)
-        return not stop.is_set()
+            await asyncio.sleep(pause_s)
 
-    def on_healed(self, why: str, *kept: Path | None) -> None:
-        """Log and remember that a copy has replaced damaged files, and where those are."""
-        self.last = f"healed with a copy after it found that {why}"
+    def on_healed(self, why: str, *kept: Path | None) -> str:
+        """Log and return the line that a copy has replaced damaged files, and where those are."""
+        line = f"healed with a copy after it found that {why}"
         if paths := [str(path) for path in kept if path is not None]:
-            self.last += f"; the damaged files are kept as {' and '.join(paths)}"
-        logger.warning("Group %s, node %s: %s.", self._group, self._machine, self.last)
+            line += f"; the damaged files are kept as {' and '.join(paths)}"
+        logger.warning("Group %s, node %s: %s.", self._group, self._machine, line)
+        return line

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import logging
+import time
 from itertools import islice, pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftdjango.entries import Statement, WriteSet
 from raftdjango.entries.packed import PackedOperations
 from raftdjango.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from raftdjango.entries import Command
+    from raftdjango.wire.status import LongEntryStatus
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -28,29 +30,20 @@ _BEFORE_TABLE = frozenset({"TABLE", "INTO", "FROM", "UPDATE", "ON", "EXISTS"})
 class LongEntry:
     """Samples the applier's progress on the event loop, which costs the applier nothing."""
 
-    def __init__(
-        self,
-        group: str,
-        current: Callable[[], tuple[int, Command | None] | None],
-        now: Callable[[], float],
-    ) -> None:
-        """`current` returns the index and command that the applier is working on, if any."""
+    def __init__(self, group: str) -> None:
         self._group = group
-        self._current = current
-        self._now = now
         self._index = 0
         self._since = 0.0
         self._tables: list[str] | None = None
         """The tables of the entry at `_index`, once that has taken long."""
 
-    def check(self) -> None:
-        """Look at the applier, and log once when an entry becomes long and once when it is over."""
-        index, command = self._current() or (0, None)
+    def check(self, index: int, command: Command | None) -> None:
+        """Note the applier's entry, or 0. Log when an entry becomes long, and when it is over."""
         if index != self._index:
             if self._tables is not None:
                 logger.info("Group %s has ended its work on entry %d", self._group, self._index)
-            self._index, self._since, self._tables = index, self._now(), None
-        elif index and self._tables is None and self._now() - self._since >= LONG_S:
+            self._index, self._since, self._tables = index, time.monotonic(), None
+        elif index and self._tables is None and time.monotonic() - self._since >= LONG_S:
             self._tables = tables_of(command)
             logger.info(
                 "Group %s is still applying entry %d (tables: %s); later writes wait for it",
@@ -64,11 +57,11 @@ class LongEntry:
         """The index of the entry that is taking long, or 0."""
         return 0 if self._tables is None else self._index
 
-    def facts(self) -> dict[str, Any] | None:
+    def facts(self) -> LongEntryStatus | None:
         """Return the status of the entry that is taking long, or None if none is."""
         if self._tables is None:
             return None
-        seconds = round(self._now() - self._since)
+        seconds = round(time.monotonic() - self._since)
         return {"index": self._index, "seconds": seconds, "tables": self._tables}
 
 

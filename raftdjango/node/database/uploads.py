@@ -7,8 +7,6 @@ that comes after that time has expired on every node.
 
 from __future__ import annotations
 
-import hashlib
-import os
 import threading
 import time
 from typing import TYPE_CHECKING
@@ -16,70 +14,47 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import remove_database
 from raftdjango.files.durable import sync_folder
 from raftdjango.files.space import shortage
+from raftdjango.files.transfer import IncomingFile
+from raftdjango.node.context import Part
 from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES
+from raftdjango.node.link.calls import Declined, Upload
+from raftdjango.node.tasks import every, offload
 from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-SYNC_BYTES = 64 * 1024 * 1024
-"""An upload is synced after this many bytes. One sync at the end would outlast the request."""
+    from raftdjango.applier import Applier
+    from raftdjango.node.context import Handlers
 
-
-class _Upload:
-    """A file that is still being uploaded."""
-
-    def __init__(self, path: Path, digest: bytes, sender: bytes) -> None:
-        self.path = path
-        self.digest = digest
-        self.sender = sender
-        self.size = 0
-        self.heard_at = time.monotonic()
-        self._file = path.open("wb", buffering=0)
-        self._sum = hashlib.sha256()
-        self._synced = 0
-
-    def add(self, data: bytes) -> None:
-        self._file.write(data)
-        self._sum.update(data)
-        self.size += len(data)
-        if self.size - self._synced >= SYNC_BYTES:
-            self._sync()
-
-    def verify(self) -> bool:
-        self._sync()
-        self._file.close()
-        return self._sum.digest() == self.digest
-
-    def drop(self) -> None:
-        self._file.close()
-        self.path.unlink(missing_ok=True)
-
-    def _sync(self) -> None:
-        os.fsync(self._file.fileno())
-        self._synced = self.size
+FOLDER = "given"
 
 
 class UploadedFiles:
     """The uploaded files of one group. Several threads may use it."""
 
-    def __init__(self, folder: Path, database: Path) -> None:
-        self._folder = folder
+    def __init__(self, group_dir: Path, database: Path) -> None:
+        self._folder = group_dir / FOLDER
         self._database = database
         self._lock = threading.Lock()
-        self._upload: _Upload | None = None
-        for leftover in folder.glob("*.part"):
+        self._incoming: IncomingFile | None = None
+        self._sender, self._heard_at = b"", 0.0
+        for leftover in self._folder.glob("*.part"):
             leftover.unlink()
 
-    def receive(self, request: CopyPart) -> CopyPart:
-        """Store a piece of a file. The response has the number of bytes so far, or a refusal."""
+    def receive(self, upload: Upload) -> int:
+        """Store a chunk, and return how many bytes of its file are here, or raise `Declined`."""
         with self._lock:
+            if self.find(upload.digest) is not None:
+                return upload.size
+            file = self._incoming
+            if file is not None and file.digest != upload.digest and self._sender != upload.name:
+                raise Declined("another file is on its way there; wait until that is over")
             try:
-                return CopyPart(offset=self._receive(request))
+                return self._receive(upload)
             except OSError as error:
-                if self._upload is not None and self._upload.digest == request.digest:
-                    self._drop()
-                return CopyPart(refusal=str(error))
+                self._drop()
+                raise Declined(str(error)) from error
 
     def find(self, digest: bytes) -> Path | None:
         """Return the path of the complete file with this digest, or None."""
@@ -90,50 +65,55 @@ class UploadedFiles:
         for path in self._folder.glob("*.sqlite3"):
             if int(path.name.split(".")[1]) < time_ms:
                 remove_database(path)
-        upload = self._upload
-        if upload is not None and time.monotonic() - upload.heard_at > COPY_IDLE_S:
-            with self._lock:
-                self._drop()
+        if self._incoming is not None and time.monotonic() - self._heard_at > COPY_IDLE_S:
+            self.close()
 
     def close(self) -> None:
         """Drop an unfinished upload. Complete files stay."""
         with self._lock:
             self._drop()
 
-    def _receive(self, request: CopyPart) -> int:
-        if self.find(request.digest) is not None:
-            return request.size
-        upload = self._upload
-        if upload is None or upload.digest != request.digest:
-            upload = self._begin(request)
-        upload.heard_at = time.monotonic()
-        if request.data and request.offset == upload.size:
-            upload.add(request.data)
-            if upload.size >= request.size:
-                self._finish(upload, request.until_ms)
-        return upload.size
-
-    def _begin(self, request: CopyPart) -> _Upload:
-        if self._upload is not None and self._upload.sender != request.name:
-            raise OSError("another file is on its way there; wait until that is over")
-        self._drop()  # A machine sends one file at a time, so it has given up its earlier upload.
-        self._folder.mkdir(mode=0o700, exist_ok=True)
-        if why := space_problem(self._folder, self._database, request.size):
-            raise OSError(why)
-        path = self._folder / f"{request.digest.hex()}.part"
-        self._upload = _Upload(path, request.digest, request.name)
-        return self._upload
-
-    def _finish(self, upload: _Upload, until_ms: int) -> None:
-        if not upload.verify():
-            raise OSError("it was damaged on its way")
-        keep(upload.path, upload.digest, until_ms)
-        self._upload = None
+    def _receive(self, upload: Upload) -> int:
+        file = self._incoming
+        if file is None or file.digest != upload.digest:
+            self._drop()  # A machine sends one file at a time, so it has given up its earlier one.
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            if why := space_problem(self._folder, self._database, upload.size):
+                raise OSError(why)
+            path, self._sender = self._folder / f"{upload.digest.hex()}.part", upload.name
+            file = self._incoming = IncomingFile(path, upload.size, upload.digest)
+        self._heard_at = time.monotonic()
+        if upload.data and upload.offset == file.received:
+            file.add(upload.data)
+            if file.is_complete:
+                keep(file.path, file.digest, upload.until_ms)
+                self._incoming = None
+        return file.received
 
     def _drop(self) -> None:
-        if self._upload is not None:
-            self._upload.drop()
-            self._upload = None
+        if self._incoming is not None:
+            self._incoming.path.unlink(missing_ok=True)
+            self._incoming = None
+
+
+class Uploads(Part):
+    """Takes a running member's uploads, and gives them to its applier."""
+
+    def __init__(self, files: UploadedFiles, applier: Applier) -> None:
+        self._files, self._applier = files, applier
+        applier.find_file = files.find
+
+    def handlers(self) -> Handlers:
+        return {Upload: self._receive}
+
+    async def _receive(self, upload: Upload, caller: object) -> CopyPart:
+        return CopyPart(offset=await offload(self._files.receive, upload))
+
+    async def run(self) -> None:
+        await every(1.0, lambda: self._files.sweep(self._applier.state.time_ms))
+
+    async def close(self) -> None:
+        self._files.close()
 
 
 def space_problem(folder: Path, database: Path, size: int) -> str:

@@ -1,9 +1,13 @@
-"""The transport carries messages between the nodes of a group, signed and in batches.
+"""The links between nodes, which are signed and run over HTTP.
 
-* `transport.py` keeps a link to each member, and checks all that comes in.
-* `links.py` queues the messages for one peer, and keeps the connections to it open.
-* `stream.py` sends frames over one such connection.
-* `calls.py` makes signed HTTP requests: to open a stream, or as a fallback.
-* `lookup.py` resolves a peer's host name.
-* `batches.py` encodes messages, and `signing.py` signs and verifies requests.
+Members send each other messages in batches, without waiting for an answer:
+
+* `transport.py` keeps a link to each member, and `roster.py` decides who may take part.
+* `lanes.py` queues the messages for one peer, and keeps the connections to it open.
+* `stream.py` sends frames over one such connection, and `batches.py` encodes them.
+* `peers.py` keeps what each member has last reported.
+
+A node or a command that needs an answer makes a call: `calls.py` has the calls, and `remote.py`
+makes them. Below both, `client.py` makes HTTP requests, `signing.py` signs and verifies them,
+`lookup.py` resolves host names, and `http/` is the server.
 """

@@ -21,20 +21,17 @@ from aiohappyeyeballs import start_connection
 from google.protobuf.message import DecodeError
 from requests.adapters import HTTPAdapter
 
-from raftcore.errors import Malformed
-from raftdjango.node.link.batches import decode_batch
 from raftdjango.node.link.http.tls import UnusableFile, client_context, explain
 from raftdjango.node.link.http.wire import exchange
 from raftdjango.node.link.lookup import HostLookup
 from raftdjango.node.link.signing import RESPONSE_HEADER
 from raftdjango.node.link.sockets import sending_at_once, streams_of
 from raftdjango.node.link.stream import SILENT
-from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join
+from raftdjango.wire.peer_pb2 import Batch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftdjango.node.link.interface import PeerItem
     from raftdjango.node.link.signing import Envelope, PeerIdentity, Signer
 
 logger = logging.getLogger("raftdjango.node")
@@ -50,7 +47,8 @@ NO_STREAM = "no_stream"
 """The code with which a peer refuses a request for a stream that came without `Upgrade`."""
 UNKNOWN_GROUP = "unknown_group"
 """The code with which a peer says that its settings lack the database."""
-LACKS_GROUP = "it does not have this database. Restart it with the same DATABASES"
+PROCESS_HEADER = "Raftnode-Process"
+"""The header of `health/live` with the random id of the process that answers."""
 BAD_GATEWAY = (502, 503, 504)
 """The statuses with which proxies say that the server behind them does not answer."""
 SECONDS_PER_MEBIBYTE = 2.0
@@ -62,8 +60,8 @@ ANSWER_BYTES_MAX = 8 * 1024 * 1024
 """The size of the largest response that the protocol allows."""
 
 
-class CallRefused(Exception):
-    """The peer refused a request, or sent a response that is not valid."""
+class CallFailed(OSError):
+    """A request has failed or was refused. `code` is for programs, and `detail` for people."""
 
     def __init__(
         self, code: str, detail: str, sender: PeerIdentity | None = None, applied_index: int = 0
@@ -164,20 +162,17 @@ class Reply(NamedTuple):
     """The contents of a successful response whose signature is verified."""
 
     sender: PeerIdentity
-    items: list[PeerItem]
-    copy: CopyPart | None = None
-    join: Join | None = None
-    cluster: ClusterFacts | None = None
+    batch: Batch
 
 
 class SignedRequest:
     """The headers for one POST request with `batch` as its body, and the check of its response."""
 
     def __init__(
-        self, peer: Peer, signer: Signer, identity: PeerIdentity, batch: bytes, path: str = ""
+        self, peer: Peer, signer: Signer, identity: PeerIdentity, batch: bytes, path: str
     ) -> None:
         self._peer = peer
-        self._path = path or peer.path
+        self._path = path
         self._signer = signer
         authorization, self.envelope = signer.sign_request(
             "POST", self._path, batch, sender=identity, receiver=peer.node_id, boot=peer.boot
@@ -187,7 +182,7 @@ class SignedRequest:
     def reply(self, status: int, headers: Mapping[str, str], content: bytes) -> Reply | None:
         """Verify and decode the response. Return None if the peer has a new boot id: send again.
 
-        Raise `CallRefused` for an error response, and `SignatureRefused` for a bad signature.
+        Raise `CallFailed` for an error response, and `SignatureRefused` for a bad signature.
         """
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
@@ -206,24 +201,14 @@ class SignedRequest:
             return None
         code, detail = str(fields.get("code", "refused")), str(fields.get("detail", "refused"))
         index = fields.get("applied_index")
-        raise CallRefused(code, detail, envelope.sender, index if isinstance(index, int) else 0)
+        raise CallFailed(code, detail, envelope.sender, index if isinstance(index, int) else 0)
 
 
 def _parse_reply(sender: PeerIdentity, content: bytes) -> Reply:
-    if not content:
-        return Reply(sender, [])
     try:
-        batch = Batch.FromString(content)
-        items = decode_batch(batch)
-    except (DecodeError, Malformed) as error:
-        raise CallRefused("malformed", f"its answer cannot be read ({error})") from error
-    return Reply(
-        sender,
-        items,
-        batch.copy if batch.HasField("copy") else None,
-        batch.join if batch.HasField("join") else None,
-        batch.cluster if batch.HasField("cluster") else None,
-    )
+        return Reply(sender, Batch.FromString(content))
+    except DecodeError as error:
+        raise CallFailed("malformed", f"its answer cannot be read ({error})") from error
 
 
 def _json(content: bytes) -> dict[str, Any]:
@@ -234,21 +219,22 @@ def _json(content: bytes) -> dict[str, Any]:
     return fields if isinstance(fields, dict) else {}
 
 
-def _unsigned_refusal(status: int, content: bytes) -> CallRefused:
+def _unsigned_refusal(status: int, content: bytes) -> CallFailed:
     fields = _json(content)
     if fields.get("code") == "bad_signature":
         why = "it has another secret. Set the same RAFTDJANGO['SECRET'] on every node"
-        return CallRefused(f"http_{status}", why)
+        return CallFailed(f"http_{status}", why)
     if fields.get("code") == UNKNOWN_GROUP:
-        return CallRefused(UNKNOWN_GROUP, LACKS_GROUP)
+        why = "it does not have this database. Restart it with the same DATABASES"
+        return CallFailed(UNKNOWN_GROUP, why)
     detail = str(fields.get("detail", ""))[:500]
     if status in BAD_GATEWAY and not detail:
-        return CallRefused(UNREACHABLE, f"not reachable (its proxy answers {status})")
+        return CallFailed(UNREACHABLE, f"not reachable (its proxy answers {status})")
     if status == 400 and b"HTTPS" in content and not detail:
         # nginx and Caddy say this in words of their own.
         detail = "This port speaks TLS only. Call it at an https address."
     detail = detail or "something that is no raftnode's answer"
-    return CallRefused(f"http_{status}", f"answered {status}, unsigned: {detail}")
+    return CallFailed(f"http_{status}", f"answered {status}, unsigned: {detail}")
 
 
 def describe_failure(error: OSError) -> tuple[str, str]:
@@ -288,6 +274,20 @@ def new_session(ca_file: str, certified_host: str | None = None) -> requests.Ses
     return session
 
 
+def why_not_at(url: str, process: str, ca_file: str) -> str:
+    """Return "" if this raftnode process answers at `url`, or else what is there. This blocks."""
+    try:
+        with new_session(ca_file) as session:
+            live = f"{url}/raft/v1/health/live"
+            response = session.get(live, timeout=CONNECT_S, allow_redirects=False)
+    except OSError as error:
+        return describe_failure(error)[1]
+    if response.status_code in BAD_GATEWAY:
+        return f"not reachable (its proxy answers {response.status_code})"
+    is_there = process and response.headers.get(PROCESS_HEADER) == process
+    return "" if is_there else "another process answers there"
+
+
 class PostClient:
     """Sends POST requests to one peer, one at a time. It blocks, so it is for threads."""
 
@@ -302,17 +302,18 @@ class PostClient:
         # A connection that is in use is closed when it returns to the closed pool.
         self._session.close()
 
-    def post(self, batch: bytes, identity: PeerIdentity) -> Reply:
-        """Send a batch, and return the peer's reply.
+    def post(self, batch: bytes, identity: PeerIdentity, route: str = "") -> Reply:
+        """Send a batch to the peer's path followed by `route`, and return the reply.
 
-        Raise `CallRefused`, `SignatureRefused`, or `requests.RequestException` (an `OSError`).
+        Raise `CallFailed`, `SignatureRefused`, or `requests.RequestException` (an `OSError`).
         """
         # `requests` applies the timeout for connecting to sending as well.
         timeout_s = self._timeout_s + len(batch) / 2**20 * SECONDS_PER_MEBIBYTE
+        path = self._peer.path + route
         for _ in range(ATTEMPTS):
-            request = SignedRequest(self._peer, self._signer, identity, batch)
+            request = SignedRequest(self._peer, self._signer, identity, batch, path)
             response = self._session.post(
-                self._peer.url + self._peer.path,
+                self._peer.url + path,
                 data=batch,
                 headers=request.headers,
                 timeout=timeout_s,
@@ -329,7 +330,7 @@ class PostClient:
             reply = request.reply(response.status_code, headers, content)
             if reply is not None:
                 return reply
-        raise CallRefused("stale_boot", "it keeps changing its boot id")
+        raise CallFailed("stale_boot", "it keeps changing its boot id")
 
 
 # -- streams ---------------------------------------------------------------------------------------
@@ -349,10 +350,10 @@ class OpenedStream(NamedTuple):
 async def open_stream(
     peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
 ) -> OpenedStream:
-    """Ask a peer for a stream, or raise `CallRefused`, `SignatureRefused` or `OSError`."""
+    """Ask a peer for a stream, or raise `CallFailed`, `SignatureRefused` or `OSError`."""
     try:
         return await _ask_for_stream(peer, lane, signer, identity, batch)
-    except CallRefused as refusal:
+    except CallFailed as refusal:
         if refusal.code != NO_STREAM:
             raise
     # HAProxy removes the header `Upgrade` from a request that has a body. The peer has read the
@@ -389,7 +390,7 @@ async def _ask_for_stream(
                 writer.transport.abort()
                 raise
         writer.transport.abort()
-    raise CallRefused("stale_boot", "it keeps changing its boot id")
+    raise CallFailed("stale_boot", "it keeps changing its boot id")
 
 
 async def _connect(

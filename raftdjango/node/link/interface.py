@@ -1,4 +1,4 @@
-"""The interface between a group and its transport. `transport.py` implements it."""
+"""The items that a transport carries, and how it reports to its group."""
 
 from __future__ import annotations
 
@@ -6,13 +6,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from raftcore.messages import Message
     from raftcore.types import NodeId
     from raftdjango.wire.peer_pb2 import (
         Activity,
-        ClusterFacts,
         ForwardAnswer,
         LockMessage,
         MemberFacts,
@@ -45,46 +44,6 @@ if TYPE_CHECKING:
     )
 
 
-class PeerTransport(Protocol):
-    """Sends items to peers. An item may be lost or reordered, but never arrives twice.
-
-    All methods are called on the event loop, and none blocks.
-    """
-
-    def send(self, to: NodeId, item: PeerItem) -> None:
-        """Queue an item, and flush it with all else from this iteration of the event loop."""
-
-    def queue(self, to: NodeId, item: PeerItem) -> None:
-        """Queue an item until the next `flush`. Drop it if the queue is full."""
-
-    def flush(self) -> None:
-        """Send the queued items now, as far as the connections accept them."""
-
-    def on_members(self) -> None:
-        """Adapt to a change of the members or their addresses."""
-
-    def faults(self) -> dict[str, str]:
-        """Return why calls fail, by the name of each peer that is not merely down."""
-
-    def is_admitted(self, name: str) -> bool:
-        """Return whether the last machine that spoke under this name is of this cluster."""
-
-    def exchange(
-        self,
-        name: str,
-        url: str,
-        mine: ClusterFacts,
-        answered: Callable[[ClusterFacts | None], None],
-    ) -> None:
-        """Send this cluster's facts to any node, and call `answered` with its own or with None."""
-
-    async def start(self) -> None:
-        """Connect to the peers."""
-
-    async def stop(self) -> None:
-        """Close all connections, and drop the queued items."""
-
-
 class Receiver(Protocol):
     """The callbacks through which a transport reports to its group, on the event loop."""
 
@@ -105,6 +64,3 @@ class Receiver(Protocol):
 
         The peer belongs to the same cluster, and has applied the log up to `applied_index`.
         """
-
-    def on_cluster_facts(self, theirs: ClusterFacts) -> ClusterFacts:
-        """Answer a node that has the secret, and need not be a member, with this cluster's facts."""

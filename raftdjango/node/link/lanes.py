@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import logging
 import random
-from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Protocol
 
 from raftcore.messages import (
@@ -29,10 +28,10 @@ from raftcore.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from raftdjango.node.link.batches import OVERHEAD_BYTES, cut, encode_batch, size_of
+from raftdjango.node.link.batches import OVERHEAD_BYTES, cut, decode_batch, encode_batch, size_of
 from raftdjango.node.link.client import (
     NO_STREAM,
-    CallRefused,
+    CallFailed,
     PostClient,
     describe_failure,
     open_stream,
@@ -40,6 +39,7 @@ from raftdjango.node.link.client import (
 from raftdjango.node.link.roster import PeerRefused
 from raftdjango.node.link.signing import SignatureRefused, frame_keys
 from raftdjango.node.link.stream import PeerStream
+from raftdjango.node.tasks import back_off, offload, wait_for
 from raftdjango.wire.peer_pb2 import LockMessage, MemberFacts, MemberReport
 
 if TYPE_CHECKING:
@@ -81,6 +81,7 @@ With many new shards, quicker calls would overload it. Once it has the database,
 CONNECTING_MAX = 8
 """How many lanes may connect to one peer at a time."""
 SLOW_REQUESTS = "no stream can be opened, so messages travel in single requests, which is slower"
+FIRST_PAUSE_S = 0.01
 STABLE_S = 1.0
 """A connection that lasts this long counts as working, and resets the backoff for reconnecting."""
 
@@ -115,7 +116,7 @@ class LinkOwner(Protocol):
 
     def gone(self, name: str) -> None: ...
 
-    def refused(self, sender: PeerIdentity, refusal: CallRefused) -> None: ...
+    def refused(self, sender: PeerIdentity, refusal: CallFailed) -> None: ...
 
 
 class PeerLink:
@@ -135,8 +136,6 @@ class PeerLink:
 
         While both are unchanged, the transport does not repeat the check.
         """
-        self.refused = ""
-        """The code with which the peer was last refused, or empty if it was admitted."""
         large = settings.transaction_bytes_max + OVERHEAD_BYTES
         shared = settings, peer, signer, owner, turns
         self.control = Lane("control", CONTROL_BYTES_MAX, large, *shared)
@@ -319,7 +318,7 @@ class Lane:
     async def _run(self) -> None:
         """Connect to the peer again and again, with exponential backoff after failures."""
         loop = asyncio.get_running_loop()
-        failures = 0
+        pauses = back_off(FIRST_PAUSE_S, self._backoff_s_max)
         while True:
             await self._turns.acquire()
             with contextlib.ExitStack() as turn:
@@ -328,10 +327,11 @@ class Lane:
                 try:
                     await self._connect_and_serve(on_answer=turn.close)
                 except Exception as error:
-                    is_down = isinstance(error, OSError)
+                    is_down = isinstance(error, OSError) and not isinstance(error, CallFailed)
                     self._on_failure(error)
-                failures = 0 if loop.time() - began > STABLE_S else failures + 1
-                ceiling = min(self._backoff_s_max, 0.01 * 2 ** min(failures, 10))
+                if loop.time() - began > STABLE_S:
+                    pauses = back_off(FIRST_PAUSE_S, self._backoff_s_max)
+                ceiling = next(pauses)
                 # The first calls hold up no other lane, so that all groups learn of a dead peer.
                 if not is_down or ceiling < self._backoff_s_max:
                     turn.close()
@@ -349,7 +349,7 @@ class Lane:
                 self._owner.identity,
                 self._owner.introduction(),
             )
-        except CallRefused as refusal:
+        except CallFailed as refusal:
             # Some proxies block the upgrade. After 401 the peer would refuse the signature of any
             # other request, too.
             code = refusal.code
@@ -363,10 +363,7 @@ class Lane:
         self._outgoing_ended.clear()
         self.outgoing.begin(opened.writer, opened.data)
         self.flush()
-        with contextlib.suppress(TimeoutError):
-            # Not wait_for(): in Python 3.11 it drops a cancellation that comes with the event.
-            async with asyncio.timeout(STABLE_S):
-                await self._outgoing_ended.wait()
+        if await wait_for(self._outgoing_ended, STABLE_S):
             return  # Most likely the peer no longer admits this node, and has logged why.
         self._peer.note_response(self.name)
         await self._outgoing_ended.wait()
@@ -407,33 +404,27 @@ class Lane:
 
     # -- POST ----------------------------------------------------------------------------------
 
-    async def _send_by_post(self, why: CallRefused) -> None:
+    async def _send_by_post(self, why: CallFailed) -> None:
         """Send the queued items in POST requests for `POST_S` seconds."""
         loop = asyncio.get_running_loop()
         caller = PostClient(self._post_timeout_s, self._peer, self._signer)
-        thread = ThreadPoolExecutor(1, f"raft-post-{self._peer.node_id}")
         try:
             # Send no rows to this address before the peer has answered there.
             empty = encode_batch([], bootstrap_nodes=self._bootstrap_nodes)
-            await loop.run_in_executor(thread, caller.post, empty, self._owner.identity)
+            await offload(caller.post, empty, self._owner.identity)
             self._peer.note_failure(self.name, NO_STREAM, f"{SLOW_REQUESTS}: {why}", self._url)
             until = loop.time() + POST_S
             while loop.time() < until:
                 if self._queue:
                     for batch in self._next_batches():
-                        reply = await loop.run_in_executor(
-                            thread, caller.post, batch, self._owner.identity
-                        )
-                        self._owner.deliver(reply.sender, reply.items)
+                        reply = await offload(caller.post, batch, self._owner.identity)
+                        self._owner.deliver(reply.sender, decode_batch(reply.batch))
                     self._posted = []
                 else:
                     self._has_items.clear()
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout_at(until):
-                            await self._has_items.wait()
+                    await wait_for(self._has_items, until - loop.time())
         finally:
-            thread.submit(caller.stop)
-            thread.shutdown(wait=False)
+            caller.stop()
 
     def _next_batches(self) -> Iterable[bytes]:
         self._posted, size = self._next_items()
@@ -449,7 +440,7 @@ class Lane:
         The queue is kept if the peer's own stream can carry it. Raft repeats what is lost.
         """
         match error:
-            case CallRefused(code=code, detail=detail, sender=sender):
+            case CallFailed(code=code, detail=detail, sender=sender):
                 if sender is None:
                     # A proxy has answered, another program, or the peer in the wrong scheme.
                     self._peer.try_next_address(self._url)

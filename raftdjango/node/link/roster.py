@@ -52,9 +52,6 @@ JOIN_AGAIN = (
     "start it with: manage.py raftnode --join."
 )
 
-FIRST_MEMBER = "it is one of the first members, which get the log from the leader"
-"""How a member's answer to a request to join begins if the machine need not join."""
-
 NO_MEMBER = frozenset({"not_a_member", "other_incarnation"})
 """The codes with which a member refuses a machine that is not, or no longer, a member."""
 
@@ -205,6 +202,11 @@ class Roster:
         """Whether a cluster exists to which this node does not belong, or not yet."""
         cluster_exists = bool(self._formed_otherwise or self._reported_cluster)
         return cluster_exists and not self.identity.cluster and not self.identity.logged
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the cluster has an id and the incarnation of every member is bound."""
+        return bool(self.identity.cluster) and all(row.incarnation for row in self.members.values())
 
     @property
     def left_out(self) -> str:

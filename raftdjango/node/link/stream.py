@@ -25,6 +25,7 @@ from raftcore.errors import Malformed
 from raftdjango.node.link.batches import Assembly, decode_batch
 from raftdjango.node.link.roster import PeerRefused
 from raftdjango.node.link.sockets import sending_at_once
+from raftdjango.node.tasks import next_tick
 from raftdjango.wire.peer_pb2 import Batch, NodeIdentity
 
 if TYPE_CHECKING:
@@ -124,10 +125,7 @@ class SignedStream(asyncio.Protocol):
             self._on_writable()
 
     def _schedule_tick(self) -> None:
-        """Set the keepalive timer. All streams tick at the same moment, so the node wakes once."""
-        # The extra tenth allows for a timer that fired early by the clock's resolution.
-        number = int(self._loop.time() / self._keepalive_s + 1.1)
-        self._timer = self._loop.call_at(number * self._keepalive_s, self._on_tick)
+        self._timer = self._loop.call_at(next_tick(self._loop, self._keepalive_s), self._on_tick)
 
     def _on_tick(self) -> None:
         self._schedule_tick()

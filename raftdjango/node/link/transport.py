@@ -8,9 +8,6 @@ it passes `PeerStream.data_received`, `Transport.deliver` and `Receiver.on_batch
 
 A peer has a *name*, which identifies its machine, and a *member id*, under which Raft knows it. The
 two differ once a machine has joined again with a new data directory.
-
-While the cluster's level is so low that a peer may run 0.1 or 0.2, only reports pass to and from it
-until it has sent one itself. Later releases answer a report at once, and those two never do.
 """
 
 from __future__ import annotations
@@ -22,6 +19,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from raftcore.messages import Message
 from raftdjango.entries import LEVEL, MemberRole, member_name
+from raftdjango.node.compat import OldPeers
 from raftdjango.node.link.batches import (
     OVERHEAD_BYTES,
     Assembly,
@@ -29,24 +27,24 @@ from raftdjango.node.link.batches import (
     encode_batch,
     nodes_of,
 )
-from raftdjango.node.link.client import CallRefused, Peer
-from raftdjango.node.link.inquiries import ask_for_facts, in_thread
+from raftdjango.node.link.calls import answer_call, decode_call
+from raftdjango.node.link.client import CallFailed, Peer
 from raftdjango.node.link.lanes import ConnectionTurns, PeerLink
+from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NO_MEMBER, PeerRefused
-from raftdjango.node.link.signing import SignatureRefused, Signer
+from raftdjango.node.link.signing import Signer
 from raftdjango.system_tables.members import MemberRow
-from raftdjango.wire.old_releases import OLD_LEVEL_MAX, OLD_PEER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, MemberReport
 
 if TYPE_CHECKING:
     from asyncio import StreamWriter
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from raftdjango.conf import Settings
+    from raftdjango.node.context import Handlers
     from raftdjango.node.link.interface import PeerItem, Receiver
     from raftdjango.node.link.roster import Nodes, Roster
     from raftdjango.node.link.signing import Envelope, PeerIdentity
-    from raftdjango.wire.peer_pb2 import ClusterFacts
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -69,36 +67,21 @@ def messages_path(group: str) -> str:
     return f"/raft/v1/{group}/messages"
 
 
-def copy_path(group: str) -> str:
-    """Return the path of a group's `copy` endpoint."""
-    return f"/raft/v1/{group}/copy"
-
-
-def members_path(group: str) -> str:
-    """Return the path of a group's `members` endpoint."""
-    return f"/raft/v1/{group}/members"
-
-
 class Transport:
-    """The `PeerTransport` of one group, over HTTP."""
+    """Sends one group's items to its peers, and receives theirs. No method blocks."""
 
     def __init__(
         self,
         settings: Settings,
-        group: str,
-        node_id: str,
-        *,
         roster: Roster,
         receiver: Receiver,
+        *,
         turns: ConnectionTurns | None = None,
-        level: Callable[[], int] = lambda: LEVEL,
+        level: int = LEVEL,
     ) -> None:
-        """All groups of a raftnode share their `turns`. `level` returns the cluster's level."""
-        self._level = level
-        self._reporting: set[str] = set()
-        """The names of the peers that have sent a report since they were last gone."""
-        self._too_old: dict[str, str] = {}
-        """The URL of each peer whose last answer has shown that it runs 0.1 or 0.2."""
+        """All groups of a raftnode share their `turns`. `level` is the cluster's."""
+        group, node_id = roster.group, settings.node_id
+        self.old_peers = OldPeers(group, level)
         self._turns = ConnectionTurns() if turns is None else turns
         self.group = group
         self.roster = roster
@@ -117,13 +100,13 @@ class Transport:
         """The incomplete large batch that each peer is sending in POST requests."""
         self.on_members()
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Connect to the peers."""
         self._loop = asyncio.get_running_loop()
         for link in self._links.values():
             link.start(self._loop)
 
-    async def stop(self) -> None:
+    def stop(self) -> None:
         """Close all connections, and drop the queued items."""
         self._loop = None
         for link in self._links.values():
@@ -151,48 +134,23 @@ class Transport:
     def faults(self) -> dict[str, str]:
         """Return why calls fail, by the name of each peer that is not merely down."""
         faults = {name: why for name, link in self._links.items() if (why := link.fault())}
+        old = self.old_peers.faults.items()
         return faults | {
-            name: f"at {url}: {OLD_PEER}"
-            for name, url in self._too_old.items()
-            if name in self._links and not self.is_admitted(name)
+            name: why for name, why in old if name in self._links and not self.is_admitted(name)
         }
+
+    def count_without_group(self) -> int:
+        """Return how many peers answer that their settings lack this database."""
+        return sum(bool(link.fault()) and link.peer.lacks_group for link in self._links.values())
 
     def is_admitted(self, name: str) -> bool:
         """Return whether the last machine that spoke under this name is of this cluster."""
         link = self._links.get(name)
-        return link is not None and link.admitted is not None and not self._may_be_old(name)
+        return bool(link and link.admitted) and not self.old_peers.may_be_old(name)
 
-    def _may_be_old(self, name: str) -> bool:
-        return name not in self._reporting and self._level() <= OLD_LEVEL_MAX
-
-    def exchange(
-        self,
-        name: str,
-        url: str,
-        mine: ClusterFacts,
-        answered: Callable[[ClusterFacts | None], None],
-    ) -> None:
-        """Send this cluster's facts to any node, and call `answered` with its own or with None."""
-        peer = Peer(name, [url], self._path, ca_file=self._settings.ca_file)
-        identity = self.identity
-
-        def ask() -> tuple[ClusterFacts | None, bool]:
-            try:
-                theirs = ask_for_facts(peer, self.signer, identity, mine)
-            except (OSError, CallRefused, SignatureRefused):
-                return None, False
-            return theirs, theirs is None
-
-        def take(answer: tuple[ClusterFacts | None, bool]) -> None:
-            theirs, is_old = answer
-            if is_old and name not in self._too_old:
-                self._too_old[name] = url
-                logger.error("Group %s refuses peer %s (%s): %s.", self.group, name, url, OLD_PEER)
-            elif not is_old and self._too_old.get(name) == url:
-                del self._too_old[name]
-            answered(theirs)
-
-        in_thread(ask, take)
+    def caller(self) -> Caller:
+        """Return this node as it calls others now."""
+        return Caller(self._settings, self.group, self.signer, self.identity)
 
     # -- out -----------------------------------------------------------------------------------
 
@@ -209,7 +167,7 @@ class Transport:
         link = self._links.get(name)
         if link is None or self.roster.members[name].node_id != to:
             return  # Another machine has taken that member's place.
-        if self._may_be_old(name) and type(item) is not MemberReport:
+        if self.old_peers.may_be_old(name) and type(item) is not MemberReport:
             return
         if type(item) not in _SENDER_FIELDS or self.roster.lets_out(item):
             link.send(item)
@@ -257,13 +215,21 @@ class Transport:
         else:
             link.accept_stream(request, lane, writer)
 
+    async def answer(
+        self, handlers: Handlers, route: str, sender: PeerIdentity, batch: Batch
+    ) -> Batch:
+        """Return the response to a POST request. Raise as `receive` and `answer_call` do."""
+        if (call := decode_call(route, batch)) is None:
+            return self.receive(sender, batch)
+        if call.is_for_members:
+            self.roster.admit(sender)
+        return await answer_call(handlers, call, sender)
+
     def receive(self, sender: PeerIdentity, batch: Batch) -> Batch:
         """Deliver the batch of a POST request, and return the batch for the response.
 
         Raise `PeerRefused` if the sender is not admitted, and `Malformed` for bad bytes.
         """
-        if batch.HasField("cluster"):
-            return Batch(cluster=self._receiver.on_cluster_facts(batch.cluster))
         self.admit(sender, nodes_of(batch))
         if not batch.HasField("fragment"):
             self.deliver(sender, decode_batch(batch))
@@ -281,10 +247,9 @@ class Transport:
         """Pass the items that `sender` may send to the receiver, or raise `PeerRefused`."""
         self.admit(sender)
         name = sender.node_id
-        if name not in self._reporting and MemberReport in map(type, items):
-            self._reporting.add(name)
-            self._too_old.pop(name, None)
-        if self._may_be_old(name):
+        if name not in self.old_peers.reporting and MemberReport in map(type, items):
+            self.old_peers.on_report(name)
+        if self.old_peers.may_be_old(name):
             return
         member = self._member_id(name)
         allowed = []
@@ -317,7 +282,7 @@ class Transport:
             self._log_refusal(sender, link, error)
             raise
         self._refusals.pop((sender.node_id, sender.incarnation), None)
-        link.admitted, link.refused = (sender, self.roster.revision), ""
+        link.admitted = sender, self.roster.revision
 
     def _log_refusal(self, sender: PeerIdentity, link: PeerLink | None, error: PeerRefused) -> None:
         # Two machines may speak under one name, of which one is admitted.
@@ -326,7 +291,7 @@ class Transport:
             self._refusals[machine] = error.code
             logger.warning("Group %r refuses a peer: %s", self.group, error.detail)
         if link is not None:
-            link.admitted, link.refused = None, error.code
+            link.admitted = None
 
     # -- LinkOwner -----------------------------------------------------------------------------
 
@@ -365,10 +330,10 @@ class Transport:
 
     def gone(self, name: str) -> None:
         """Report that there is no stream to a peer, and that none can be opened."""
-        self._reporting.discard(name)  # It may come back with another release.
+        self.old_peers.reporting.discard(name)  # It may come back with another release.
         self._receiver.on_gone(self._member_id(name))
 
-    def refused(self, sender: PeerIdentity, refusal: CallRefused) -> None:
+    def refused(self, sender: PeerIdentity, refusal: CallFailed) -> None:
         """Handle a refusal by a peer that belongs to a cluster."""
         # A wiped node must learn even from a refusal that the cluster exists.
         with contextlib.suppress(PeerRefused):

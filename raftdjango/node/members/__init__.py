@@ -1,1 +1,7 @@
-"""The members of a cluster: which machines belong to it, and what they know about each other."""
+"""What only a member does, beside Raft itself: it forms a cluster, joins, and heals from the others.
+
+* `bootstrap.py` forms a cluster or has this machine let into one, and `changes.py` admits machines.
+* `facts.py` exchanges what members must know of each other, and `versions.py` compares releases.
+* `other_clusters.py` and `precedence.py` deal with two clusters that meet.
+* `majority.py` judges comparisons. `healing.py`, `successor.py` and `fetching.py` replace files.
+"""

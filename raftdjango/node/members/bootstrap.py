@@ -1,16 +1,18 @@
-"""Drives the bootstrap of a cluster: the leader proposes its id, then binds each member.
+"""Forms a cluster: the leader proposes its id, then binds each member. Or joins one that exists.
 
-The decisions are made in `decisions.py`. This module keeps them informed of what log and database
-contain, and proposes the commands that they ask for. No proposal of a worker is accepted until the
+The decisions are made in `link/roster.py`. This module keeps it informed of what log and database
+contain, and proposes the commands that it asks for. No proposal of a worker is accepted until the
 cluster has an id, so until then the log contains only these commands.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from raftcore.types import EntryKind
+from raftcore.quorum import majority
+from raftcore.types import EntryKind, Role
 from raftdjango.entries import (
     BindIncarnation,
     FormCluster,
@@ -19,67 +21,72 @@ from raftdjango.entries import (
     decode_command,
     member_name,
 )
+from raftdjango.node.context import Part
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.members.fetching import Fetcher
+from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.tasks import every
+from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable, Sequence
 
-    from raftcore.storage.protocol import LogReader
     from raftcore.types import Entry
-    from raftdjango.node.link.roster import Roster
-    from raftdjango.node.raft.proposals.pending import Proposals
+    from raftdjango.node.raft.replication import Replication
+    from raftdjango.node.raft.state import GroupState
     from raftdjango.system_tables.members import MemberRow
+    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 
 UNFORMED_LOG_ENTRIES_MAX = 10_000
 """The most entries that a start searches for a cluster id that is logged but not yet applied."""
+POLL_S = 0.1
+BEING_ADDED = "the database is new, and waits until most raftnodes have been restarted with it"
 
 
-class BootstrapDriver:
-    """The bootstrap of one group. Used only on the event loop."""
+class Bootstrap(Part):
+    """Makes this node a member of one group, and ends the raftnode when it is that no more."""
 
-    def __init__(
-        self,
-        roster: Roster,
-        proposals: Proposals,
-        *,
-        on_formed: Callable[[bytes], None],
-    ) -> None:
-        self._roster = roster
-        self._proposals = proposals
-        self._on_formed = on_formed
+    def __init__(self, state: GroupState, raft: Replication) -> None:
+        self._state, self._raft, self._roster = state, raft, state.roster
         self._logged: dict[int, bytes] = {}
         """The cluster ids in this node's log, by index. It is emptied when one of them is applied.
         """
-
-    @property
-    def cluster_id(self) -> bytes:
-        """The cluster's id; empty until the database has one."""
-        return self._roster.identity.cluster
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether the cluster has an id and the incarnation of every member is bound."""
-        return bool(self.cluster_id) and all(
-            row.incarnation for row in self._roster.members.values()
+        self._is_new = False
+        """Whether this node has seen that no majority had the database, and was not ready since."""
+        self._logged_refusal = ""
+        self._load()
+        roster, watch = state.roster, state.problems.watch
+        watch(Kind.EVICTED, lambda: roster.evicted)
+        watch(Kind.LEFT_OUT, lambda: roster.left_out if roster.is_left_out else "")
+        watch(
+            Kind.BEING_ADDED, lambda: BEING_ADDED if self._is_new and not state.cluster_id else ""
         )
+        watch(Kind.NOT_FORMED, lambda: "" if state.cluster_id else "the cluster has not formed yet")
 
-    def load(
-        self, cluster_id: bytes, members: Iterable[MemberRow], log: LogReader, index: int = 0
-    ) -> None:
-        """At start, take the cluster id and the members from the database, or else from the log."""
-        self.on_members(cluster_id, members, index)
-        if not self.cluster_id and log.last_index:
-            last = min(log.last_index, log.first_index + UNFORMED_LOG_ENTRIES_MAX)
-            first = log.first_index
-            while first <= last:
-                entries = log.entries(first, last, 1 << 20)
-                self.on_persist(entries)
-                first = entries[-1].index + 1
+    async def run(self) -> None:
+        await asyncio.gather(self._form(), self._join_if_left_out(), every(1.0, self._check_place))
+
+    def status(self) -> Status:
+        """A node that cannot serve a new database lacks no data, unless it has a graver problem."""
+        first = self._is_new and self._state.problems.first(Blocks.READINESS)
+        is_graver = first and first.kind.value < Kind.BEING_ADDED.value
+        return {"being_added": self._is_new and not self._state.is_read_only and not is_graver}
+
+    def lead(self) -> None:
+        """As the leader, propose the cluster's id or the bindings that are still missing."""
+        state, proposals = self._state, self._raft.proposals
+        if state.role is not Role.LEADER or state.stopping:
+            return
+        if (command := self._roster.form_command()) is not None:
+            proposals.submit_own(command)
+        for node_id, incarnation in self._roster.unbound() if state.cluster_id else ():
+            proposals.submit_own(BindIncarnation(node_id, incarnation))
 
     def on_persist(self, entries: Iterable[Entry]) -> None:
         """Look for a cluster id in entries that are about to be written to this node's log."""
-        if self.cluster_id:
+        if self._state.cluster_id:
             return
         for entry in entries:
             for index in [index for index in self._logged if index >= entry.index]:
@@ -89,30 +96,79 @@ class BootstrapDriver:
         first = min(self._logged, default=0)
         self._roster.set_logged_cluster(self._logged.get(first, b""))
 
-    def on_members(self, cluster_id: bytes, members: Iterable[MemberRow], index: int = 0) -> None:
+    def on_members(self, cluster_id: bytes, members: Sequence[MemberRow], index: int) -> None:
         """Take the cluster id and the members that the database has as of entry `index`."""
+        state = self._state
         if not cluster_id:
             return
-        rows = list(members)
-        if not self.cluster_id:
-            nodes = {
-                member_name(row.node_id): row.url
-                for row in rows
-                if row.role is not MemberRole.EXPECTED
-            }
-            self._roster.set_cluster(cluster_id, nodes)
+        if not state.cluster_id:
+            rows = [row for row in members if row.role is not MemberRole.EXPECTED]
+            self._roster.set_cluster(
+                cluster_id, {member_name(row.node_id): row.url for row in rows}
+            )
             self._logged.clear()
-            self._on_formed(cluster_id)
-        self._roster.set_members(rows, index)
+            state.cluster_id = cluster_id
+            state.opened.save_cluster_id(cluster_id)
+            self._raft.proposals.open()
+            self._raft.reads.open()
+        self._roster.set_members(members, index)
+        state.transport.on_members()
 
-    def lead(self) -> None:
-        """As the leader, propose the cluster's id or the bindings that are still missing."""
-        if not self.cluster_id:
-            if (command := self._roster.form_command()) is not None:
-                self._proposals.submit_own(command)
-            return
-        for node_id, incarnation in self._roster.unbound():
-            self._proposals.submit_own(BindIncarnation(node_id, incarnation))
+    def _load(self) -> None:
+        """Take the cluster id and the members from the database, or else the id from the log."""
+        opened, log = self._state.opened, self._state.opened.store
+        self.on_members(
+            opened.applier.state.cluster_id or b"", opened.members, self._state.applied_index
+        )
+        first, last = (
+            log.first_index,
+            min(log.last_index, log.first_index + UNFORMED_LOG_ENTRIES_MAX),
+        )
+        while first <= last and not self._state.cluster_id:
+            self.on_persist(entries := log.entries(first, last, 1 << 20))
+            first = entries[-1].index + 1
+
+    async def _form(self) -> None:
+        state, nodes = self._state, len(self._roster.nodes)
+        while self._is_new or not self._roster.is_complete:
+            self.lead()
+            me = self._roster.identity
+            if me.cluster or me.logged:
+                # This outlasts the restart of the next peer, and the election that follows.
+                self._is_new &= bool(state.problems.blocking(Blocks.READINESS))
+            else:
+                self._is_new |= nodes - state.transport.count_without_group() < majority(nodes)
+            await asyncio.sleep(POLL_S)
+
+    async def _join_if_left_out(self) -> None:
+        """Ask for a place while this node has no data, and the others have formed a cluster."""
+        state, roster = self._state, self._roster
+        fetcher = None
+        join = Join(url=state.settings.url, process=state.process.id, is_empty=True)
+        while not state.cluster_id:
+            await asyncio.sleep(1.0)
+            if not roster.is_left_out:
+                continue
+            try:
+                fetcher = fetcher or Fetcher(state, roster.members.values())
+                if index := await fetcher.ask_to_join(join):
+                    state.take_copy("it has joined the cluster", index)
+                    return
+            except (OSError, StartRefused) as error:
+                logger.warning("Group %s cannot ask for a place: %s", state.name, error)
+                state.reopen()  # The opening says what is wrong with the files.
+        state.waits_for = ""
+
+    def _check_place(self) -> None:
+        state, roster = self._state, self._roster
+        # A machine that waits to replace a removed member gets the messages for that member, so it
+        # must not believe its core that it was removed itself.
+        if not roster.is_left_out:
+            if state.core.removed:
+                state.process.fail(roster.removed)
+        elif state.waits_for != self._logged_refusal:
+            self._logged_refusal = state.waits_for
+            logger.warning("Group %s: %s%s.", state.name, roster.left_out, state.waits_for)
 
 
 def _cluster_id_in(data: bytes) -> bytes:

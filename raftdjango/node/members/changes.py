@@ -11,104 +11,92 @@ it answers at the member's address, or has the member's data directory, or an op
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import TYPE_CHECKING
 
 from raftcore.changes import AddLearner, Demote, Promote, Remove
 from raftcore.errors import ChangeRefused, NotLeader
 from raftcore.quorum import majority
+from raftcore.types import Role
 from raftdjango.entries import (
-    LEVEL,
     MEMBERS_LEVEL,
     ChangeMember,
     MemberRole,
     member_id,
     member_name,
 )
-from raftdjango.node.link.roster import FIRST_MEMBER, JOIN_AGAIN
-from raftdjango.node.members.versions import differences
+from raftdjango.node.compat import FIRST_MEMBER
+from raftdjango.node.context import Part
+from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
+from raftdjango.node.link.client import why_not_at
+from raftdjango.node.link.roster import JOIN_AGAIN
+from raftdjango.node.members.versions import differences, versions
+from raftdjango.node.problems import Kind
+from raftdjango.node.raft.leader_facts import leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.proposals.pending import NodeRefusal
+from raftdjango.node.tasks import every, offload
 from raftdjango.wire.old_releases import OLD_LEVEL_MAX, OLD_RELEASES
-from raftdjango.wire.peer_pb2 import MemberFacts
+from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from raftcore import Status
     from raftcore.changes import Change
-    from raftdjango.node.link.roster import Roster
-    from raftdjango.node.raft.leader_facts import LeaderFacts
-    from raftdjango.node.raft.proposals.pending import Proposals, Settled
+    from raftdjango.applier import Applied
+    from raftdjango.node.context import Handlers
+    from raftdjango.node.link.signing import PeerIdentity
+    from raftdjango.node.raft.replication import Replication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.peer_pb2 import Join
 
 logger = logging.getLogger("raftdjango.node")
 
 
-class MembershipChanges:
-    """Changes the membership of one group. Used only on the event loop."""
+JOIN_S = 8.0
+"""How long a request to join waits for its log entry. After that the machine asks again."""
+NOT_LET_IN = "not_let_in"
 
-    def __init__(
-        self,
-        state: GroupState,
-        roster: Roster,
-        proposals: Proposals,
-        leader_facts: LeaderFacts,
-        *,
-        send: Callable[[str, MemberFacts], None],
-        look_for: Callable[[str, str, Callable[[str], None]], None],
-        url: str,
-        silent_ms: int,
-    ) -> None:
-        """`url` is this node's address. A member that is silent for `silent_ms` is absent.
 
-        `look_for(url, process, answered)` answers "" if that process is at the address, and
-        otherwise what is there.
-        """
-        self._state = state
-        self._core = state.core
-        self._roster = roster
-        self._proposals = proposals
-        self._leader_facts = leader_facts
-        self._send = send
-        self._look_for = look_for
-        self._url = url.rstrip("/")
-        self._silent_ms = silent_ms
+class MembershipChanges(Part):
+    """Changes the membership of one group."""
+
+    def __init__(self, state: GroupState, raft: Replication) -> None:
+        self._state, self._core, self._roster = state, state.core, state.roster
+        self._raft, self._proposals = raft, raft.proposals
+        self._silent_ms = 2 * state.settings.election_timeout_ms
+        """A member that is silent for so long is absent."""
         self._promoted = ""
         """The member whose promotion this leader has begun, and not yet reported as done."""
 
-    def join(self, name: str, incarnation: bytes, request: Join, settled: Settled) -> None:
-        """Propose to admit a machine, which may replace an absent member of the same name.
+    def handlers(self) -> Handlers:
+        return {JoinCluster: self._join}
 
-        `settled` is called with the applied entry or with a refusal.
-        """
-        former = self._roster.members.get(name)
+    async def run(self) -> None:
+        await every(1.0, self._lead)
 
-        def decide(why_not_there: str = "") -> None:
-            why = self._why_refused(name, incarnation, request)
-            if not why and self._roster.members.get(name) != former:
-                why = f"the member {name} has changed just now"
-            if not why and why_not_there and former is not None:
-                why = _name_is_taken(former, why_not_there)
-            if why:
-                settled(NodeRefusal(Reason.UNAVAILABLE, why))
-            else:
-                self._admit(name, incarnation, request, settled)
+    # -- admitting a machine -------------------------------------------------------------------
 
-        if (
-            former is None
-            or former.role is MemberRole.LEAVING
-            or request.replaces
-            or self._is_expected(name, incarnation)
-            or self._why_refused(name, incarnation, request)
-        ):
-            decide()
-        else:
-            self._look_for(former.url, request.process, decide)
+    async def _join(self, call: JoinCluster, machine: PeerIdentity) -> Join:
+        """Admit a machine, which may replace an absent member of the same name."""
+        name, request, members = machine.node_id, call.join, self._roster.members
+        self._check(name, machine.incarnation, request)
+        former = members.get(name)
+        is_announced = request.replaces or self._is_expected(name, machine.incarnation)
+        if former is not None and former.role is not MemberRole.LEAVING and not is_announced:
+            ca_file = self._state.settings.ca_file
+            found = await offload(why_not_at, former.url, request.process, ca_file)
+            self._check(name, machine.incarnation, request)
+            if self._roster.members.get(name) != former:
+                raise Declined(f"the member {name} has changed just now", NOT_LET_IN)
+            if found:
+                raise Declined(_name_is_taken(former, found), NOT_LET_IN)
+        return Join(index=await self._admit(machine, request), versions=versions())
 
-    def _admit(self, name: str, incarnation: bytes, request: Join, settled: Settled) -> None:
+    async def _admit(self, machine: PeerIdentity, request: Join) -> int:
+        name, incarnation = machine.node_id, machine.incarnation
         for difference in differences(name, request.versions):
             logger.warning("%s", difference)
         # A machine that was admitted before and asks again keeps its role.
@@ -118,27 +106,37 @@ class MembershipChanges:
             role = former.role
         me = member_id(name, incarnation)
         change = ChangeMember(me, request.url.rstrip("/"), incarnation, role)
-        self._proposals.submit_own(change, settled)
+        settled: asyncio.Future[Applied | NodeRefusal] = asyncio.Future()
+        self._proposals.submit_own(change, settled.set_result)
+        await asyncio.wait([settled], timeout=JOIN_S)
+        if not settled.done():
+            raise Declined("the cluster did not let it in in time", NOT_LET_IN)
+        if isinstance(result := settled.result(), NodeRefusal):
+            raise Declined(result.message, NOT_LET_IN)
+        return result.index
+
+    def _check(self, name: str, incarnation: bytes, request: Join) -> None:
+        """Raise `Declined` if this machine cannot join now."""
+        roster, me = self._roster, member_id(name, incarnation)
+        if request.level <= OLD_LEVEL_MAX:
+            why = f"this machine runs {OLD_RELEASES}: install the release that the members have"
+        elif self._state.cluster_id and roster.is_first_member(name, incarnation):
+            why = f"{FIRST_MEMBER} once their RAFTDJANGO['NODES'] is {roster.described_members}"
+            raise Declined(why, NEED_NOT_JOIN)
+        else:
+            why = self._why_not_admitted(me, request.level, heals=bool(request.replaces))
+        if not why and request.replaces:
+            why = self._why_no_successor(me, request.replaces)
+        elif not why and not self._is_expected(name, incarnation):
+            why = self._why_not_unannounced(name, request)
+        if why:
+            raise Declined(why, NOT_LET_IN)
 
     def _is_expected(self, name: str, incarnation: bytes) -> bool:
         # A machine that was admitted but missed the response counts as expected, too.
         return bool({member_id(name, incarnation), member_id(name, b"")} & self._roster.rows.keys())
 
-    def _why_refused(self, name: str, incarnation: bytes, request: Join) -> str:
-        roster = self._roster
-        if request.level <= OLD_LEVEL_MAX:
-            return f"this machine runs {OLD_RELEASES}: install the release that the members have"
-        if self._state.cluster_id and roster.is_first_member(name, incarnation):
-            return f"{FIRST_MEMBER} once their RAFTDJANGO['NODES'] is {roster.described_members}"
-        me = member_id(name, incarnation)
-        why = self._why_not_admitted(me, request.level, heals=bool(request.replaces))
-        if request.replaces:
-            return why or self._why_no_successor(me, request.replaces)
-        if why or self._is_expected(name, incarnation):
-            return why
-        return self._why_not_unexpected(name, request)
-
-    def _why_not_unexpected(self, name: str, request: Join) -> str:
+    def _why_not_unannounced(self, name: str, request: Join) -> str:
         """Return why a machine that no operator has announced cannot join, or "" if it can."""
         # An old table of members might lack the name, or have a former address.
         if not self._state.has_caught_up or self._state.leader is None:
@@ -163,8 +161,8 @@ class MembershipChanges:
         state, name = self._state, member_name(joining)
         if not state.cluster_id:
             return "there is no cluster yet: start its first nodes without --join"
-        if state.yields or state.looks_around:
-            return state.yields or state.looks_around
+        if why := state.problems[Kind.YIELDS] or state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]:
+            return why
         if late := [each for each, row in self._roster.members.items() if not row.incarnation]:
             return f"machines can join once all first members have run: start {', '.join(late)}"
         if state.level < MEMBERS_LEVEL:
@@ -217,7 +215,7 @@ class MembershipChanges:
         return ""
 
     def _is_heard(self, status: Status, member: MemberRow) -> bool:
-        facts, age_ms = self._leader_facts.under(status, monotonic_ms()) or (None, 0)
+        facts, age_ms = leader_facts(self._state.peers, status) or (None, 0)
         if member.node_id in (status.node_id, status.leader):
             return True
         return any(
@@ -227,28 +225,15 @@ class MembershipChanges:
             for each in (facts.members if facts is not None else ())
         )
 
-    def announce_address(self) -> None:
-        """Send this node's URL to the other members if the table of members has another one.
+    # -- following the table of members --------------------------------------------------------
 
-        It goes to all of them because a node that has moved may not know the leader: it can call
-        the others, but their calls do not reach it.
-        """
-        me = self._roster.rows.get(self._state.node_id)
-        if me is not None and me.url != self._url and self._state.level >= MEMBERS_LEVEL:
-            facts = MemberFacts(term=self._state.term, level=LEVEL, url=self._url)
-            for member in self._roster.members.values():
-                if member is not me:
-                    self._send(member.node_id, facts)
-
-    def on_address(self, member: str, url: str) -> None:
-        """Propose to store the URL that a member has announced, if it is new."""
-        known = self._roster.rows.get(member)
-        if known is not None and known.url != url:
-            self._proposals.submit_own(ChangeMember(member, url))
-
-    def lead(self, status: Status) -> None:
+    def _lead(self) -> None:
         """As the leader, make the next change that the table of members asks for, if any."""
-        if status.membership_pending or status.transferring or self._state.level < MEMBERS_LEVEL:
+        state = self._state
+        if state.role is not Role.LEADER or state.stopping or state.level < MEMBERS_LEVEL:
+            return
+        status = self._core.status(monotonic_ms())
+        if status.membership_pending or status.transferring or not self._roster.is_complete:
             return
         promoted, self._promoted = self._promoted, ""
         if promoted in status.membership.voters:
@@ -260,6 +245,7 @@ class MembershipChanges:
                 # Most often the reason is a learner that has not caught up yet.
                 logger.debug("%s was refused: %s", change, refusal)
                 continue
+            self._raft.loop.touch()
             logger.info("The members change: %s %s", type(change).__name__, change.id)
             self._promoted = change.id if isinstance(change, Promote) else ""
             return

@@ -11,28 +11,32 @@ Nothing is stored: the state ends when the other cluster has been silent for a w
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import MemberRole
+from raftdjango.node.context import Part
+from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.members.precedence import (
     describe_conflict,
     describe_leaderless,
     why_precedes,
 )
+from raftdjango.node.problems import Kind
+from raftdjango.node.tasks import every
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raftdjango.node.link.roster import Roster
+    from raftdjango.node.context import Handlers
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 
 FIRST_ANSWERS_S = 3.0
 """How long a start waits for the first answers. A silent name server takes much longer to fail."""
+ANSWER_S = 2.0
 REMEMBER_S = 8.0
 """How long a verdict outlasts the other cluster's last answer. Most restarts are shorter."""
 REMEMBER_TOLD_S = 3.0
@@ -57,33 +61,21 @@ class _Verdict:
     until: float
 
 
-class OtherClusters:
-    """What one group knows of other clusters. Used only on the event loop."""
+class OtherClusters(Part):
+    """What one group knows of other clusters."""
 
-    def __init__(
-        self,
-        state: GroupState,
-        roster: Roster,
-        *,
-        url: str,
-        has_tables: Callable[[], bool],
-        is_admitted: Callable[[str], bool],
-        exchange: Callable[[str, str, ClusterFacts, Callable[[ClusterFacts | None], None]], None],
-    ) -> None:
-        """`url` is this node's address. `is_admitted` and `exchange` are the transport's."""
-        self._state = state
-        self._roster = roster
-        self._url = url
-        self._has_tables = has_tables
-        self._is_admitted = is_admitted
-        self._exchange = exchange
+    def __init__(self, state: GroupState, *, wants_to_join: bool) -> None:
+        """`wants_to_join` says whether the raftnode was started with `--join`."""
+        self._state, self._roster, self._wants_to_join = state, state.roster, wants_to_join
         self._verdicts: dict[bytes, _Verdict] = {}
         """By the id of the other cluster."""
         self._logged: dict[bytes, bool] = {}
         """Whether this cluster stays, as the log last said, by the id of the other cluster."""
         self._asking: set[tuple[str, str]] = set()
-        is_alone = bool(state.cluster_id) and len(roster.members) == 1
-        self._unasked = {name for name, _ in roster.nodes if is_alone and name != state.machine}
+        is_alone = bool(state.cluster_id) and state.is_alone
+        self._unasked = {
+            name for name, _ in state.roster.nodes if is_alone and name != state.machine
+        }
         """The machines whose first answer a cluster of one awaits before it serves.
 
         It needs no election, so it would otherwise take writes before it has met anyone.
@@ -91,7 +83,13 @@ class OtherClusters:
         self._waits_until = state.now() + FIRST_ANSWERS_S
         self._publish()
 
-    def tick(self) -> None:
+    def handlers(self) -> Handlers:
+        return {CompareClusters: self._answer}
+
+    async def run(self) -> None:
+        await every(1.0, self._tick)
+
+    def _tick(self) -> None:
         """Forget old verdicts, and begin the exchanges that are due."""
         state, roster = self._state, self._roster
         for other, verdict in list(self._verdicts.items()):
@@ -109,27 +107,26 @@ class OtherClusters:
         facts = self._facts()
         members = [(name, row.url) for name, row in roster.members.items()]
         for name, url in dict.fromkeys([*roster.nodes, *members]):
-            is_due = facts.HasField("yields_to") or not self._is_admitted(name)
+            is_due = facts.HasField("yields_to") or not state.transport.is_admitted(name)
             if is_due and url and name != state.machine and (name, url) not in self._asking:
-                self._ask(name, url, facts)
+                self._asking.add((name, url))
+                state.tasks.start(self._ask(name, url, facts))
 
-    def answer(self, theirs: ClusterFacts) -> ClusterFacts:
-        """Take the facts that another node has sent, and return this node's."""
-        mine = self._facts()
-        self._judge(mine, theirs)
+    async def _answer(self, call: CompareClusters, caller: object) -> ClusterFacts:
+        self._judge(mine := self._facts(), call.cluster)
         self._publish()
         return mine
 
-    def _ask(self, name: str, url: str, mine: ClusterFacts) -> None:
-        def answered(theirs: ClusterFacts | None) -> None:
-            self._asking.discard((name, url))
-            self._unasked.discard(name)
-            if theirs is not None:
-                self._judge(mine, theirs)
-            self._publish()
-
-        self._asking.add((name, url))
-        self._exchange(name, url, mine, answered)
+    async def _ask(self, name: str, url: str, mine: ClusterFacts) -> None:
+        transport, theirs, is_old = self._state.transport, None, False
+        with suppress(OSError), transport.caller().at(name, [url], ANSWER_S) as node:
+            is_old = (theirs := await node.cluster_facts(mine)) is None
+        transport.old_peers.on_answer(name, url, is_old=is_old)
+        self._asking.discard((name, url))
+        self._unasked.discard(name)
+        if theirs is not None:
+            self._judge(mine, theirs)
+        self._publish()
 
     def _facts(self) -> ClusterFacts:
         state = self._state
@@ -144,11 +141,11 @@ class OtherClusters:
         passed_on = (each.other for each in verdicts if each.outcome is _Outcome.YIELDS)
         return ClusterFacts(
             id=state.cluster_id,
-            url=self._url,
+            url=state.settings.url,
             names=names,
             applied_index=state.applied_index,
-            has_tables=self._has_tables(),
-            wants_to_join=state.wants_to_join and len(members) == 1,
+            has_tables=state.opened.applier.state.schema_version > 0,
+            wants_to_join=self._wants_to_join and len(members) == 1,
             has_leader=state.leader is not None and state.has_caught_up,
             yields_to=next(passed_on, None),
         )
@@ -172,8 +169,8 @@ class OtherClusters:
     def _note(self, mine: ClusterFacts, other: ClusterFacts, outcome: _Outcome) -> None:
         before = self._verdicts.get(other.id)
         was = before.outcome if before is not None else None
-        # While the figures are close, the two must not take turns at writing. If both have yielded,
-        # their figures stand still, and one goes on when its verdict has expired.
+        # Two clusters with nearly equal applied indexes must not yield to each other by turns. If
+        # both have yielded, their indexes stand still, and one goes on when its verdict has expired.
         if was in {_Outcome.YIELDS, _Outcome.TOLD_TO_YIELD} and outcome is _Outcome.STAYS:
             return
         if was is _Outcome.YIELDS and outcome is _Outcome.TOLD_TO_YIELD:
@@ -193,11 +190,11 @@ class OtherClusters:
         self._verdicts[other.id] = _Verdict(other, outcome, text, self._state.now() + lasts_s)
 
     def _publish(self) -> None:
-        state, verdicts = self._state, self._verdicts.values()
-        lost = (each.text for each in verdicts if each.outcome is not _Outcome.STAYS)
-        state.yields = next(lost, "")
-        state.other_cluster = state.yields or next((each.text for each in verdicts), "")
-        state.looks_around = (
+        problems, verdicts = self._state.problems, self._verdicts.values()
+        lost = next((each.text for each in verdicts if each.outcome is not _Outcome.STAYS), "")
+        problems[Kind.YIELDS] = lost
+        problems[Kind.OTHER_CLUSTER] = lost or next((each.text for each in verdicts), "")
+        problems[Kind.ASKS_FOR_OTHER_CLUSTERS] = (
             f"it asks {', '.join(sorted(self._unasked))} whether there is another cluster"
             if self._unasked
             else ""

@@ -14,13 +14,12 @@ from typing import TYPE_CHECKING, Any
 import django
 
 from raftdjango import __version__
+from raftdjango.node.compat import true_versions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
 PACKAGE = "raftdjango"
-REPORTED_BY_0_3 = ("0.1.0", "")
-"""Release 0.3 says 0.1.0, or nothing if it is not installed. Earlier releases are refused."""
 UPGRADE_ADVICE = "They work together; upgrade the older ones, one machine at a time."
 MIGRATION_ADVICE = (
     "Rows are not affected. Have the same on all machines before the next migration: each runs "
@@ -39,15 +38,9 @@ def versions() -> dict[str, str]:
     }
 
 
-def corrected(reported: Mapping[str, str]) -> dict[str, str]:
-    """Return the versions that a machine has reported, sorted and with its true release."""
-    release = {PACKAGE: "0.3"} if reported.get(PACKAGE) in REPORTED_BY_0_3 else {}
-    return dict(sorted(reported.items())) | release
-
-
 def differences(other: str, reported: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each version in which machine `other` differs from this one."""
-    theirs = corrected(reported)
+    theirs = true_versions(reported)
     for name, mine in versions().items():
         if (its := theirs.get(name)) and its != mine:
             advice = UPGRADE_ADVICE if name == PACKAGE else MIGRATION_ADVICE
@@ -58,7 +51,7 @@ def mixed_releases(members: Iterable[Mapping[str, Any]]) -> str:
     """Return a warning if the members of a status run different releases, or else ""."""
     names: dict[str, list[str]] = {}
     for member in members:
-        if release := corrected(member.get("versions") or {}).get(PACKAGE):
+        if release := true_versions(member.get("versions") or {}).get(PACKAGE):
             names.setdefault(release, []).append(member["id"])
     if len(names) < 2:
         return ""

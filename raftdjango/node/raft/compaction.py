@@ -8,7 +8,7 @@ An applied entry is kept while one of these needs it:
 * A member that lacks the entry in its own log. The leader knows that, and tells the other nodes
   (`leader_facts.py`). For a member that is down, only so much is kept. If it misses more, it
   fetches a copy of the database when it is back (`node/members/fetching.py`).
-* A reader of this node's feed, within a bound (`node/archiving/feed.py`).
+* The archive, within a bound (`node/archiving/feed.py`).
 
 Nothing else is lost with the entries. The database has the verdicts, proposal ids, members and
 cluster time, and the log's new base has the core's membership.
@@ -21,48 +21,40 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
+from raftdjango.files.durable import sync_database
+from raftdjango.node.context import Part
 from raftdjango.node.limits import AWAY_MS, LOG_COMPACT_BYTES, LOG_HELD_UP_BYTES, LOG_KEPT_BYTES
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.tasks import every, offload
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from typing import Any
 
-    from raftcore import RaftCore, Status
+    from raftcore import Status
     from raftcore.effects import Compact
-    from raftcore.storage.protocol import LogStore
+    from raftdjango.node.raft.loop import RaftLoop
+    from raftdjango.node.raft.state import GroupState
     from raftdjango.wire.peer_pb2 import MemberFacts
 
 logger = logging.getLogger("raftdjango.node")
 
 
-class LogCompactor:
+COMPACTION_LEVEL = 2
+"""Below this level, members may be unable to receive copies, so no log is compacted."""
+
+
+class LogCompactor(Part):
     """Compacts one group's log. It is used on the event loop, and syncs in threads."""
 
     def __init__(
-        self,
-        core: RaftCore,
-        store: LogStore,
-        *,
-        sync_database: Callable[[], None],
-        touch: Callable[[], None],
-        on_failure: Callable[[BaseException], None],
-        unneeded_by_readers: Callable[[int], int] = lambda index: index,
+        self, state: GroupState, raft_loop: RaftLoop, *, on_failure: Callable[[BaseException], None]
     ) -> None:
-        """Take the callbacks for the database and the core.
-
-        `sync_database` makes all applied entries durable, and is called in a thread. `touch`
-        schedules a step, which carries out the core's effects. `unneeded_by_readers(index)` lowers
-        an index to what the feed's readers have read.
-        """
-        self._core = core
-        self._store = store
-        self._sync_database = sync_database
-        self._touch = touch
-        self._on_failure = on_failure
-        self._unneeded_by_readers = unneeded_by_readers
+        self._state, self._raft_loop, self._on_failure = state, raft_loop, on_failure
+        self._core, self._store = state.core, (store := state.opened.store)
+        self.unneeded_by_feed: Callable[[int], int] = lambda index: index
+        """Lowers an index to what the archive has read."""
         self._task: asyncio.Task[None] | None = None
-        self._stopped = False
         self._synced_index = store.snapshot.index if store.snapshot is not None else 0
         """The index up to which the core knows the database to be durable."""
         self._unneeded_index = 0
@@ -96,36 +88,40 @@ class LogCompactor:
             return []
         return [member.id for member in facts.members if member.match_index <= self._unneeded_index]
 
-    def look(self) -> None:
-        """Start a compaction if enough can be discarded. Call this periodically: it is cheap."""
+    async def run(self) -> None:
+        await every(1.0, self._look)
+
+    async def close(self) -> None:
+        """Wait for the compaction that is running."""
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    def carry_out(self, effect: Compact) -> None:
+        """Delete from the disk the entries that the core has discarded."""
+        if self._may_compact:
+            self._begin(self._compact(effect))
+
+    @property
+    def _may_compact(self) -> bool:
+        # A copy that this node fetches may be as old as the applied index. The log must keep all
+        # later entries then.
+        state = self._state
+        return state.level >= COMPACTION_LEVEL and not (state.need or state.tasks.is_closed)
+
+    def _look(self) -> None:
         index = self._core.applied_index
-        is_idle = self._task is None and not self._stopped
         if (
-            is_idle
+            self._task is None
+            and self._may_compact
             and index > self._synced_index
             and self._bytes_through(self._discardable_index(index)) >= LOG_COMPACT_BYTES
         ):
             self._begin(self._sync(index))
 
-    def carry_out(self, effect: Compact) -> None:
-        """Delete from the disk the entries that the core has discarded."""
-        if not self._stopped:
-            self._begin(self._compact(effect))
-
-    def end(self) -> None:
-        """Start no further compaction, so that the log keeps all after the applied index."""
-        self._stopped = True
-
-    async def stop(self) -> None:
-        """Start no further compaction, and wait for the one that is running."""
-        self.end()
-        if self._task is not None:
-            await asyncio.wait([self._task])
-
     def _discardable_index(self, index: int) -> int:
         # Keep one more entry. A leader needs its term to send the entry after it, and after a
         # restart it knows no term of a discarded entry.
-        return min(self._unneeded_by_readers(index), self._unneeded_index - 1)
+        return min(self.unneeded_by_feed(index), self._unneeded_index - 1)
 
     def _bytes_through(self, through: int) -> int:
         first = self._store.first_index
@@ -139,7 +135,7 @@ class LogCompactor:
     async def _sync(self, index: int) -> None:
         """Sync the database up to `index`, then tell the core, which answers with `Compact`."""
         try:
-            await asyncio.to_thread(self._sync_database)
+            await offload(sync_database, self._state.database)
         except OSError as error:
             logger.warning(
                 "The raftnode cannot sync the database to disk, so it keeps the whole log. Check "
@@ -152,11 +148,11 @@ class LogCompactor:
         assert meta is not None, "a newer snapshot than any that was begun here"
         self._core.snapshot_taken(meta, monotonic_ms(), through=self._discardable_index(index))
         self._synced_index = index
-        self._touch()
+        self._raft_loop.touch()
 
     async def _compact(self, effect: Compact) -> None:
         try:
-            await asyncio.to_thread(self._store.compact, effect.meta, effect.through)
+            await offload(self._store.compact, effect.meta, effect.through)
         except LogNotCompacted as error:
             logger.warning("%s", error)
         except Exception as error:

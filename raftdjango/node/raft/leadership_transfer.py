@@ -6,9 +6,7 @@ machine leads more than its share of the groups.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import time
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -17,9 +15,10 @@ from raftcore.types import Role
 from raftdjango.entries import member_name
 from raftdjango.node.limits import DRAIN_S, TRANSFER_S
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.tasks import until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Collection
 
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.state import GroupState
@@ -40,12 +39,10 @@ class LeadershipTransfer:
         self.state = state
         self._raft_loop = raft_loop
         self._locks = locks
-        # The event loop keeps only weak references to its tasks.
-        self._handover: asyncio.Future[None] | None = None
 
     def begin_handover(self, to: str | None = None) -> None:
         """Run `hand_over` in the background."""
-        self._handover = asyncio.ensure_future(self.hand_over(to))
+        self.state.tasks.start(self.hand_over(to))
 
     async def hand_over(self, to: str | None = None) -> None:
         """If this node leads, make member `to`, or any member, the leader.
@@ -98,13 +95,3 @@ def balance_leaders(groups: Collection[LeadershipTransfer]) -> None:
     least = min(voters, key=lambda voter: counts[member_name(voter)], default=None)
     if least is not None and counts[member_name(status.node_id)] - counts[member_name(least)] > 1:
         group.begin_handover(least)
-
-
-async def until(condition: Callable[[], bool], timeout_s: float) -> bool:
-    """Wait until the condition is true, and return False if the timeout comes first."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() >= deadline:
-            return False
-        await asyncio.sleep(0.01)
-    return True

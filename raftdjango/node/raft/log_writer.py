@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from raftcore.types import data_bytes
 from raftdjango.node.limits import LOG_INLINE_BYTES_MAX, LOG_INLINE_ENTRIES_MAX, LOG_INLINE_S
 from raftdjango.node.pace import Pace
+from raftdjango.node.tasks import post
 
 if TYPE_CHECKING:
     import asyncio
@@ -144,9 +145,9 @@ class LogWriter:
                 self._persisted = batch[-1].ticket
                 if not self._is_delivery_posted:
                     self._is_delivery_posted = True
-                    self._post(self._deliver)
+                    post(self._loop, self._deliver)
         except BaseException as error:
-            self._post(self._fail, error)
+            post(self._loop, self._fail, error)
 
     def _next_batch(self) -> list[Persist] | None:
         """Wait for a write, and return all that are queued. Return None after `stop`."""
@@ -164,12 +165,6 @@ class LogWriter:
         except Empty:
             pass
         return batch
-
-    def _post(self, callback: Callable[..., None], *arguments: object) -> None:
-        try:
-            self._loop.call_soon_threadsafe(callback, *arguments)
-        except RuntimeError:  # The loop is closed: the node has stopped without waiting.
-            return
 
     # -- on whichever has work -----------------------------------------------------------------
 

@@ -55,7 +55,6 @@ class RaftLoop:
         flush: Callable[[], None],
         apply: Callable[[tuple[Entry, ...]], None],
         compact: Callable[[Compact], None],
-        on_snapshot_needed: Callable[[SendSnapshot], None],
         on_role: Callable[[RoleChanged], None],
         on_reads: Callable[[Sequence[ReadReady | ReadRefused]], None],
         on_failure: Callable[[BaseException], None],
@@ -63,8 +62,7 @@ class RaftLoop:
         """Take the callbacks that carry out the core's effects.
 
         `send` only queues a message until `flush` is called. `persist` and `apply` may finish at
-        once, and call `persisted` or `applied` before they return. `on_snapshot_needed` is called for a
-        member that needs entries which the log no longer has.
+        once, and call `persisted` or `applied` before they return.
         """
         self.core = core
         self._loop = loop
@@ -73,7 +71,8 @@ class RaftLoop:
         self._flush = flush
         self._apply = apply
         self._compact = compact
-        self._on_lacking = on_snapshot_needed
+        self._lacking: list[SendSnapshot] = []
+        """For the members that need entries which the log no longer has."""
         self._on_role = on_role
         self._on_reads = on_reads
         self._on_failure = on_failure
@@ -155,6 +154,13 @@ class RaftLoop:
         if self._open_reads or self.core.commit_index > self._offered_index:
             self.touch()
 
+    def retry_lacking(self) -> None:
+        """Have the core send entries again to the members that were told to take a copy."""
+        lacking, self._lacking = self._lacking, []
+        for effect in lacking:
+            self.core.snapshot_sent(effect.to, effect.message, monotonic_ms(), ok=True)
+            self.touch()
+
     def read_index(self) -> int:
         """Start a ReadIndex request and return its number. `on_reads` receives the result."""
         number = self.core.read_index(monotonic_ms())
@@ -211,7 +217,7 @@ class RaftLoop:
             elif isinstance(effect, Compact):
                 self._compact(effect)
             elif isinstance(effect, SendSnapshot):
-                self._on_lacking(effect)
+                self._lacking.append(effect)
         if reads:
             self._open_reads -= len(reads)
             self._on_reads(reads)

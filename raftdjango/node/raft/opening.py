@@ -11,7 +11,7 @@ import logging
 import random
 import sqlite3
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftcore import Config, Membership, RaftCore
@@ -23,7 +23,13 @@ from raftdjango.client.lost_database import note_database
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.divergence_marker import mark_lost_commits
-from raftdjango.node.errors import DatabaseDamaged, DatabaseIncomplete, LogLost, StartRefused
+from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S
+from raftdjango.node.errors import (
+    DatabaseDamaged,
+    LogLost,
+    MustJoin,
+    StartRefused,
+)
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.marks import MarksFile, check_log_end, read_marks
@@ -38,20 +44,14 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
     from raftdjango.node.data_dir import Identity
     from raftdjango.system_tables.members import MemberRow
-    from raftdjango.system_tables.schema import AppliedState
 
 logger = logging.getLogger("raftdjango.node")
-
-APPLIER_LOCK_TIMEOUT_S = 1.0
-"""How long the applier waits for SQLite's write lock before it checks whether it should stop."""
 
 
 @dataclass(slots=True)
 class OpenedGroup:
     """The open files of one group, and the Raft core and applier that work on them."""
 
-    name: str
-    settings: Settings
     database: Path
     group_dir: Path
     identity: Identity
@@ -64,13 +64,8 @@ class OpenedGroup:
     core: RaftCore
     roster: Roster
     rejections: RejectionRecord
-    state: AppliedState
-    """The state of the database when it was opened. `applier.state` is the present one."""
-    members: tuple[MemberRow, ...] = field(default=())
-
-    def read_members(self) -> tuple[MemberRow, ...]:
-        """Return the members that the database has now. Call it in the thread that applies."""
-        return read_members(self.connection)
+    members: tuple[MemberRow, ...]
+    """The table of members when the database was opened."""
 
     def save_cluster_id(self, cluster_id: bytes) -> None:
         """Write the cluster's id to the identity file, unless it is there already."""
@@ -79,14 +74,23 @@ class OpenedGroup:
             self.identity = with_cluster(self.identity, cluster_id)
             # This happens once in a cluster's life, so the event loop may wait for the disk.
             write_identity(self.group_dir, self.identity)
-            logger.info("Group %s: cluster %s has formed", self.name, cluster_id.hex())
+            logger.info("Group %s: cluster %s has formed", self.identity.group, cluster_id.hex())
 
-    def close(self, *, is_clean_stop: bool = False, is_applying: bool = False) -> None:
+    def close(
+        self, *, is_clean_stop: bool = False, is_applying: bool = False, is_writing: bool = False
+    ) -> None:
         """Close the log and the database, and after a clean stop save the applied index.
 
         If `is_applying`, the database stays open: a thread still uses the connection, and closing
-        it would crash the process.
+        it would crash the process. If the log thread `is_writing`, all stays open.
         """
+        if is_writing:
+            logger.error(
+                "Group %s: the disk does not answer, so the raftnode ends without closing the "
+                "log. Check the disk. Nothing that was confirmed is lost.",
+                self.identity.group,
+            )
+            return
         if is_clean_stop and not is_applying:
             try:
                 save_stop_index(self.database, self.group_dir, self.applier.state.applied_index)
@@ -101,8 +105,8 @@ class OpenedGroup:
 def open_group(settings: Settings, name: str, database: Path, *, join: bool = False) -> OpenedGroup:
     """Open a group's log and database, or raise `StartRefused`.
 
-    With `join`, an empty log and database raise `DatabaseIncomplete`: the node must fetch a
-    snapshot from an existing cluster instead of bootstrapping a new one. Damaged files raise
+    With `join`, an empty log and database raise `MustJoin`: the node must fetch a
+    copy from an existing cluster instead of bootstrapping a new one. Damaged files raise
     another kind of `NeedsCopy`.
     """
     group_dir = settings.group_dir(name)
@@ -156,17 +160,11 @@ def _open_with_log(
                 raise DatabaseDamaged(database, describe(error), store.first_index - 1) from error
             raise StartRefused(f"Database file {database} cannot be used: {error}") from error
         if join and not store.last_index and not applier.state.applied_index:
-            raise DatabaseIncomplete(
-                f"Group {name} has to join a cluster, and RAFTDJANGO['NODES'] names no other "
-                "machine to ask. Add the cluster's members there.",
-                0,
-            )
+            raise MustJoin(name)
         check_state(database, applier.state, identity, store, group_dir)
         bound = [each.node_id for each in members if each.incarnation == identity.incarnation]
         node_id = bound[0] if bound else settings.node_id
         opened = OpenedGroup(
-            name=name,
-            settings=settings,
             database=database,
             group_dir=group_dir,
             identity=identity,
@@ -176,7 +174,6 @@ def _open_with_log(
             node_id=node_id,
             core=_make_core(settings, node_id, store, applier.state.applied_index),
             roster=_make_roster(settings, identity),
-            state=applier.state,
             members=members,
             rejections=RejectionRecord(
                 group_dir, first_index=store.first_index, applied_index=applier.state.applied_index

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
     from raftcore.effects import ReadRefused
     from raftdjango.applier import Applied
+    from raftdjango.node.database.local import LocalDatabase
+    from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.proposals.pending import Proposals
     from raftdjango.node.raft.state import GroupState
 
@@ -52,22 +54,9 @@ class IndexReads:
     """
 
     def __init__(
-        self,
-        state: GroupState,
-        barriers: BarrierReads,
-        *,
-        read_index: Callable[[], int],
-        held_up: Callable[[], str],
+        self, state: GroupState, barriers: BarrierReads, loop: RaftLoop, database: LocalDatabase
     ) -> None:
-        """`read_index` begins a read in the core, and returns the id that its outcome will have.
-
-        `held_up` names the process that keeps the applier waiting, or returns "".
-        """
-        self._state = state
-        self._barriers = barriers
-        self._read_index = read_index
-        self._now = state.now
-        self._held_up = held_up
+        self._state, self._barriers, self._loop, self._database = state, barriers, loop, database
         self._asked: dict[int, PendingRead] = {}
         """The reads that the core is working on, by their id."""
         self._parked: list[PendingRead] = []
@@ -124,7 +113,7 @@ class IndexReads:
 
     def sweep(self) -> None:
         """Refuse the reads whose deadline has passed, and retry the parked ones."""
-        now = self._now()
+        now = self._state.now()
         late = [number for number, waiter in self._asked.items() if now >= waiter.deadline]
         ended = [self._asked.pop(number) for number in late]
         ended += [waiter for waiter in self._parked if now >= waiter.deadline]
@@ -142,12 +131,12 @@ class IndexReads:
         if not self._open or self._state.leader is None:
             self._parked.append(waiter)
         else:
-            self._asked[self._read_index()] = waiter
+            self._asked[self._loop.read_index()] = waiter
 
     def _timeout_message(self) -> str:
         state = self._state
         behind = state.commit_index - state.applied_index
-        holder = self._held_up()
+        holder = self._database.held_up()
         why = (
             "no leader is known, so most likely no majority of the nodes can be reached"
             if state.leader is None
@@ -176,16 +165,8 @@ def _answer(waiter: PendingRead, result: int | NodeRefusal) -> None:
 class BarrierReads:
     """Fresh reads by empty entries. All waiting reads share one round in flight and one queued."""
 
-    def __init__(
-        self,
-        proposals: Proposals,
-        *,
-        cluster_time_ms: Callable[[], int],
-        now: Callable[[], float],
-    ) -> None:
-        self._proposals = proposals
-        self._cluster_time_ms = cluster_time_ms
-        self._now = now
+    def __init__(self, state: GroupState, proposals: Proposals) -> None:
+        self._state, self._proposals = state, proposals
         self._in_flight: list[Refreshed] = []
         self._queued: list[Refreshed] = []
         self._queued_deadline = 0.0
@@ -208,9 +189,9 @@ class BarrierReads:
     def _begin_round(self) -> None:
         self._in_flight, self._queued = self._queued, []
         deadline, self._queued_deadline = self._queued_deadline, 0.0
-        timeout_ms = int((deadline - self._now()) * 1000) + 1000
+        timeout_ms = int((deadline - self._state.now()) * 1000) + 1000
         proposal_id = proposal_ids.next()
-        command = Command(proposal_id, self._cluster_time_ms() + 2 * timeout_ms, Barrier())
+        command = Command(proposal_id, self._state.cluster_time_ms() + 2 * timeout_ms, Barrier())
         self._proposals.submit(
             proposal_id, encode_command(command), deadline=deadline, settled=self._finish_round
         )

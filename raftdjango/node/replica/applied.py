@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Protocol
 
 from raftcore.storage.errors import StorageError
-from raftcore.types import EntryKind
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.node.archiving.feed import FeedGap
+from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.node.link.batches import ITEM_BYTES
 from raftdjango.node.raft.stuck.decision import rejections_in
+from raftdjango.node.tasks import offload
 from raftdjango.wire.replica_pb2 import Entries, Position
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
-    from raftcore.storage.protocol import LogStore
     from raftdjango.applier import Applied
     from raftdjango.node.raft.state import GroupState
 
@@ -85,13 +83,8 @@ class AppliedEntries(Protocol):
 class LogEntries:
     """A member's applied entries. It does not keep its log for replicas."""
 
-    def __init__(
-        self, state: GroupState, log: LogStore, rejected: Callable[[], Mapping[int, str]]
-    ) -> None:
-        """`rejected()` has the reasons of the entries that this node has rejected, by index."""
-        self._state = state
-        self._log = log
-        self._rejected = rejected
+    def __init__(self, state: GroupState) -> None:
+        self._state, self._log = state, state.opened.store
         self._verdicts: OrderedDict[int, bytes] = OrderedDict()
         self._rejected_earlier: dict[int, str] = {}
         self._searched_after = state.applied_index
@@ -108,38 +101,21 @@ class LogEntries:
             self._verdicts.popitem(last=False)
 
     async def begin_after(self, index: int) -> Position:
-        log = self._log
-        try:
-            if (base := log.snapshot) is not None and base.index == index:
-                position = Position(index=index, term=base.term, cluster_ms=base.time_ms)
-            else:
-                (entry,) = log.entries(index, index, 1)
-                position = Position(index=index, term=entry.term, cluster_ms=entry.time_ms)
-            if index < self._searched_after:
+        term, cluster_ms = term_and_time(self._log, index)
+        if index < self._searched_after:
+            try:
                 # A copy of the database may have taken this node past a rejected entry.
-                self._rejected_earlier |= await asyncio.to_thread(rejections_in, log, index)
-                self._searched_after = min(index, self._searched_after)
-        except (IndexError, StorageError, OSError) as error:
-            raise FeedGap(f"its log cannot give entry {index} ({error})") from error
-        return position
+                self._rejected_earlier |= await offload(rejections_in, self._log, index)
+            except (IndexError, StorageError, OSError) as error:
+                raise FeedGap(f"its log cannot give entry {index} ({error})") from error
+            self._searched_after = min(index, self._searched_after)
+        return Position(index=index, term=term, cluster_ms=cluster_ms)
 
     def read(self, after: int) -> list[FeedEntry]:
-        try:
-            entries = self._log.entries(after + 1, self.last_index, BATCH_BYTES)
-        except (IndexError, StorageError, OSError) as error:
-            raise FeedGap(f"its log cannot give entry {after + 1} ({error})") from error
-        rejected = {**self._rejected_earlier, **self._rejected()}
+        rejected = {**self._rejected_earlier, **self._state.opened.rejections.rejected}
         return [
-            FeedEntry(
-                each.index,
-                each.term,
-                each.time_ms,
-                0,
-                each.data if each.kind is EntryKind.COMMAND else None,
-                self._verdicts.get(each.index, b""),
-                rejected.get(each.index, ""),
-            )
-            for each in entries
+            feed_entry(each, 0, self._verdicts.get(each.index, b""), rejected.get(each.index, ""))
+            for each in read_log(self._log, after, self.last_index, BATCH_BYTES)
         ]
 
 

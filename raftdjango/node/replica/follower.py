@@ -1,35 +1,32 @@
-"""Keeps a replica's database in step with the cluster's, through one source after another.
-
-`Follower.run` has the whole life of a group: it opens the database, connects to the source that
-`node/replica/tree/` has chosen, takes a copy if it needs one, and applies entries until the source is lost.
-"""
+"""Takes a replica's entries and copies from one source after another, as `tree/` chooses them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 import time
-from contextlib import closing
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.applier import remove_database
 from raftdjango.entries import LEVEL
-from raftdjango.node.errors import StartRefused
+from raftdjango.files.transfer import DamagedOnItsWay
+from raftdjango.node.compat import GONE_BACK, RECOVERED
+from raftdjango.node.context import Part
+from raftdjango.node.database.divergence_marker import read_marker
+from raftdjango.node.database.installing import await_copy, download, lack_of_room
+from raftdjango.node.errors import NeedsCopy
+from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.replica.applied import decode_entries, size_of
 from raftdjango.node.replica.channel import REPLICA, WINDOW_BYTES
 from raftdjango.node.replica.clusters import Lineage
-from raftdjango.node.replica.copying import Spool, download
-from raftdjango.node.replica.database import GONE_BACK, RECOVERED
+from raftdjango.node.replica.spool import Spool
 from raftdjango.node.replica.uplink import SourceLost, Uplink
 from raftdjango.wire.replica_pb2 import Follow, Frame, SourceFacts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
-    from raftdjango.conf import Settings
-    from raftdjango.node.replica.database import ReplicaDatabase
     from raftdjango.node.replica.relay import Relay
     from raftdjango.node.replica.state import ReplicaState
     from raftdjango.wire.replica_pb2 import Entries
@@ -49,31 +46,23 @@ REFUSALS = {
 }
 
 
-class Follower:
-    """Follows sources for one group. Used only on the event loop."""
+class FollowerOwner(Protocol):
+    """Who hears how following goes."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        state: ReplicaState,
-        database: ReplicaDatabase,
-        relay: Relay,
-        *,
-        on_failed: Callable[[str, str], None],
-        on_change: Callable[[], None],
-    ) -> None:
-        """`on_failed(url, why)` asks for another source, which `set_source` then names.
+    def on_failed(self, url: str, why: str) -> None:
+        """Find another source, which `set_source` then names."""
 
-        `on_change` is called when the replica has got or lost a source or a leader.
-        """
-        self._settings = settings
-        self._state = state
-        self._database = database
-        self._relay = relay
-        self._on_failed = on_failed
-        self._on_change = on_change
-        self._folder = settings.group_dir(state.name)
-        self._lineage = Lineage(self._folder)
+    def on_change(self) -> None:
+        """Note that the replica has got or lost a source or a leader."""
+
+
+class Follower(Part):
+    """Follows sources for one group. It outlasts the openings, and runs during each."""
+
+    def __init__(self, state: ReplicaState, relay: Relay, owner: FollowerOwner) -> None:
+        self._state, self._relay, self._owner = state, relay, owner
+        self._lineage = Lineage(state.folder)
+        settings = state.settings
         self._signer = Signer(state.name, REPLICA, settings.secret, settings.secret_fallbacks)
         self._url: str | None = None
         self._has_url = asyncio.Event()
@@ -87,28 +76,26 @@ class Follower:
         """Whether the last source no longer had the next entry."""
 
     async def run(self) -> None:
-        """Follow the cluster until this task is cancelled."""
-        state, database = self._state, self._database
-        while True:
-            await asyncio.sleep(self._pause_s())
-            url = ""
-            try:
-                if database.runner is None:
-                    await database.close()
-                    if not state.needs_copy:
-                        database.open()
-                await self._has_url.wait()
-                if url := self._url or "":
-                    await self._follow(url)
-            except SourceLost as lost:
-                if why := f"{lost}".rstrip("."):
-                    self._note_failure(url, why)
-                    self._on_failed(url, why)
-            except (OSError, sqlite3.Error, StartRefused) as error:  # Most likely a full disk.
-                self._copied_at.append(time.monotonic())
-                self._note_fault(f"it cannot write its database: {str(error).rstrip('.')}")
-            finally:
-                self.leave()
+        """Apply the entries of one source after another, until the database is closed."""
+        try:
+            await self._apply_spool()
+        except OSError as error:
+            await self.on_fault(error)
+        while not self._state.must_reopen.is_set():
+            await self._with_source(self._follow)
+            self.leave()
+
+    async def fetch(self) -> None:
+        """Download a copy. The stream stays, and `run` goes on with what has come meanwhile."""
+        while not await self._with_source(self._download):
+            self.reset()
+        self._copied_at.append(time.monotonic())
+
+    def on_fault(self, error: Exception) -> Awaitable[None]:
+        """Note that the database cannot be written, and return a pause. Its disk may be full."""
+        self._note_write_fault(error)
+        self.reset()
+        return asyncio.sleep(FAULT_PAUSE_S)
 
     def set_source(self, url: str | None) -> None:
         """Follow the node at this URL from now on."""
@@ -125,91 +112,121 @@ class Follower:
             state.link = None
             state.leaderless_since = state.leaderless_since or time.monotonic()
             self._relay.on_source_lost()
-            self._on_change()
+            self._owner.on_change()
+
+    def reset(self) -> None:
+        """End the stream, and drop the entries that have come with a copy."""
+        self.leave()
+        self._drop_spool()
 
     async def ask(self, url: str, report: bytes) -> bytes:
         """Send a report about the tree to any node, and return its answer or raise `OSError`."""
         if self._link is not None and self._link.url == url:
-            return (await self._link.call(Frame(tree=report))).tree
+            return (await self._link.exchange(Frame(tree=report))).tree
         try:
             link = await self._connect(url)
         except SourceLost as lost:
             self._note_failure(url, f"{lost}".rstrip("."))
             raise
         try:
-            return (await link.call(Frame(tree=report))).tree
+            return (await link.exchange(Frame(tree=report))).tree
         finally:
             link.leave("")
 
     def give_room(self) -> None:
         """Let the source send more entries, unless too many wait for the applier."""
-        runner = self._database.runner
-        has_room = runner is not None and runner.pending_bytes < WINDOW_BYTES
+        database = self._state.local
+        has_room = database is not None and database.runner.pending_bytes < WINDOW_BYTES
         if self._link is not None and (has_room or self._spool is not None):
             self._link.give_room()
 
     def _pause_s(self) -> float:
         del self._copied_at[:-COPIES_MAX]
-        if self._state.needs_copy and len(self._copied_at) == COPIES_MAX:
+        if self._state.need and len(self._copied_at) == COPIES_MAX:
             return max(FAULT_PAUSE_S, self._copied_at[0] + COPIES_S - time.monotonic())
         return FAULT_PAUSE_S if self._state.fault else 0.0
 
     # -- one source ------------------------------------------------------------------------------
 
+    async def _with_source(self, use: Callable[[Uplink], Awaitable[None]]) -> bool:
+        """Connect to the chosen source unless a stream is open. Return whether `use` succeeds."""
+        link, url = self._link, self._link.url if self._link else ""
+        try:
+            if link is None:
+                await asyncio.sleep(self._pause_s())
+                await self._has_url.wait()
+                if not (url := self._url or ""):
+                    return False
+                link = self._link = await self._connect(url)
+                link.on_frame, self._admitted = self._on_frame, asyncio.Future()
+            if url == self._url:
+                await use(link)
+                return True
+        except (SourceLost, CallFailed, DamagedOnItsWay) as lost:
+            if why := f"{lost}".rstrip("."):
+                why = why if isinstance(lost, SourceLost) else f"it gives no copy: {why}"
+                self._note_failure(url, why)
+                self._owner.on_failed(url, why)
+        except OSError as error:
+            self._note_write_fault(error)
+        return False
+
     async def _connect(self, url: str) -> Uplink:
-        link = await Uplink.open(url, self._state.name, self._settings, self._signer)
-        if why := self._lineage.refusal(self._state.applied.cluster_id, link.cluster_id):
+        state = self._state
+        link = await Uplink.open(url, state.name, state.settings, self._signer)
+        if why := self._lineage.refusal(state.cluster_id, link.cluster_id):
             link.leave(why)
             raise SourceLost(why)
         return link
 
-    async def _follow(self, url: str) -> None:
+    async def _follow(self, link: Uplink) -> None:
         """Follow one source until the stream ends, which raises `SourceLost`."""
-        state, database = self._state, self._database
-        link = self._link = await self._connect(url)
-        if url != self._url or not (state.needs_copy or database.runner):
+        state, database = self._state, self._state.local
+        if database is None or state.must_reopen.is_set():
             return
-        link.on_frame, self._admitted = self._on_frame, asyncio.get_running_loop().create_future()
-        if state.needs_copy:
-            await self._take_copy(link)
-        else:
+        if not self._admitted.done():
             follow = Follow(name=state.machine, after=database.received, mark=database.mark)
             link.send(Frame(follow=follow))
             await link.wait_for(self._admitted)
         if link.ended.done():
             raise SourceLost(link.ended.result())
-        if database.runner is None:  # The copy was unusable.
-            return
         name, index = state.facts.name, database.received.index
-        logger.info("Group %s: following %s (%s) from index %d on.", state.name, name, url, index)
+        logger.info(
+            "Group %s: following %s (%s) from index %d on.", state.name, name, link.url, index
+        )
         state.link, state.goal_index, state.fault = link, state.facts.commit_index, ""
         state.failures, self._was_gone = {}, False
-        self._on_change()
+        self._owner.on_change()
         await link.wait_for(link.ended)
 
-    async def _take_copy(self, link: Uplink) -> None:
-        """Replace the database with the source's, and apply the entries that came meanwhile."""
-        state, database, path = self._state, self._database, self._folder / "copy.taken"
-        await database.close()
-        try:
-            with closing(Spool(self._folder)) as self._spool:
-                shown_index = 0 if database.has_forked else state.applied.applied_index
-                link.send(Frame(follow=Follow(name=state.machine, shown_index=shown_index)))
-                await link.wait_for(self._admitted)
-                logger.info(
-                    "Group %s: %s. Copying that of %s.", state.name, state.needs_copy, link.url
-                )
-                state.fault, state.failures = "", {}
-                await download(link, path, database.path, self._admitted.result())
-                await database.install(path)
-                self._copied_at.append(time.monotonic())
-                while self._spool and (runner := database.runner) is not None:
-                    if has_room := runner.pending_bytes < WINDOW_BYTES:
-                        database.put(decode_entries(self._spool.pop()))
-                    await asyncio.sleep(0 if has_room else POLL_S)
-        finally:
+    async def _download(self, link: Uplink) -> None:
+        state, self._spool = self._state, Spool(self._state.folder)
+        shown_index = 0 if read_marker(state.folder).has_forked else state.applied_index
+        link.send(Frame(follow=Follow(name=state.machine, shown_index=shown_index)))
+        await link.wait_for(self._admitted)
+        why = state.need.why if state.need else ""
+        logger.info("Group %s: %s. Copying that of %s.", state.name, why, link.url)
+        state.fault, state.failures = "", {}
+        while True:
+            head = await await_copy(state, link, self._admitted.result())
+            if why := lack_of_room(state, head):
+                raise OSError(f"a {why}")
+            with suppress(CallFailed):  # The source has made a newer copy for another replica.
+                await download(state, link, head)
+                return
+
+    async def _apply_spool(self) -> None:
+        """Apply what has come with the copy, also if the source has been lost since."""
+        while self._spool and (database := self._state.local):
+            if has_room := database.runner.pending_bytes < WINDOW_BYTES:
+                database.put(decode_entries(self._spool.pop()))
+            await asyncio.sleep(0 if has_room else POLL_S)
+        self._drop_spool()
+
+    def _drop_spool(self) -> None:
+        if self._spool is not None:
+            self._spool.close()
             self._spool = None
-            await asyncio.to_thread(remove_database, path)
 
     # -- its frames ------------------------------------------------------------------------------
 
@@ -231,8 +248,8 @@ class Follower:
         entries = decode_entries(message)
         if self._spool is not None:
             self._spool.add(message)
-        else:
-            self._database.put(entries)
+        elif self._state.local is not None:
+            self._state.local.put(entries)
         link.untaken_bytes += size_of(entries)
         self.give_room()
 
@@ -245,12 +262,11 @@ class Follower:
             None if facts.leader else state.leaderless_since or time.monotonic()
         )
         if (before.leader, before.is_read_only) != (facts.leader, facts.is_read_only):
-            self._on_change()
+            self._owner.on_change()
 
     def _judge(self, facts: SourceFacts) -> str:
         """Return why the source is of no use, or "". Have a database replaced that is wrong."""
-        state, database, refusal = self._state, self._database, facts.refusal
-        mine = state.applied.cluster_id
+        state, refusal, mine = self._state, facts.refusal, self._state.cluster_id
         if refusal == SourceFacts.OUT_OF_SERVICE:
             return f"it is out of service: {facts.reason}"
         if facts.level > LEVEL:
@@ -264,15 +280,18 @@ class Follower:
                 return why
             if not (facts.leader and state.is_read_only):
                 return "raftctl recover has parted its cluster from this one, which may still run"
-            database.differs(RECOVERED)
+            state.differs(RECOVERED, has_forked=True)
             self._lineage.leave(mine)
         elif refusal == SourceFacts.FORKED and facts.leader:
-            database.differs(GONE_BACK)
+            state.differs(GONE_BACK, has_forked=True)
         elif refusal == SourceFacts.GONE and self._was_gone:
-            database.stop("its sources no longer have the entries that it lacks")
+            state.reopen(NeedsCopy("its sources no longer have the entries that it lacks"))
         elif refusal:
             self._was_gone |= refusal == SourceFacts.GONE
             return REFUSALS.get(refusal, "it refuses")
+        else:
+            return ""
+        self.leave()  # It is the database that is of no use, so the source is not to blame.
         return ""
 
     def _note_failure(self, url: str, why: str) -> None:
@@ -282,6 +301,10 @@ class Follower:
         failures[url] = why
         if len(failures) > FAILURES_MAX:
             del failures[next(iter(failures))]
+
+    def _note_write_fault(self, error: Exception) -> None:
+        self._copied_at.append(time.monotonic())
+        self._note_fault(f"it cannot write its database: {str(error).rstrip('.')}")
 
     def _note_fault(self, fault: str) -> None:
         if self._state.fault != fault:

@@ -5,42 +5,75 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.node.context import Part
+from raftdjango.node.database.copies import Copies
+from raftdjango.node.problems import Blocks
+from raftdjango.node.replica.applied import LogEntries
+from raftdjango.node.replica.source import Source, calls_of_replicas
+from raftdjango.node.replica.tree.member import MemberTree
+from raftdjango.node.status.readiness import may_serve_reads, not_ready_reason
+from raftdjango.node.workers.sessions import WorkerSession
 from raftdjango.wire.replica_pb2 import SourceFacts
 
 if TYPE_CHECKING:
-    from raftdjango.node.database.comparing import Verifier
-    from raftdjango.node.database.copies import SnapshotSender
-    from raftdjango.node.raft.state import GroupState
-    from raftdjango.node.status.readiness import Readiness
+    from raftdjango.node.database.applier_runner import AppliedBatch
+    from raftdjango.node.database.comparing import Comparer
+    from raftdjango.node.workers.server import Answering, Session
+    from raftdjango.node.workers.sessions import Served
+    from raftdjango.wire.status import Status
 
 
-def member_facts(state: GroupState, readiness: Readiness) -> SourceFacts:
-    """Return a member's facts. One that has only lost its leader still feeds its replicas."""
-    is_fit = (
-        state.has_caught_up
-        and readiness.may_serve_reads()
-        and not (state.applier_fault or state.disk_full)
-    )
-    return SourceFacts(
-        refusal=SourceFacts.NONE if is_fit else SourceFacts.OUT_OF_SERVICE,
-        reason=readiness.not_ready_reason(),
-        name=state.machine,
-        cluster_id=state.cluster_id,
-        level=state.level,
-        cluster_time_ms=state.cluster_time_ms(),
-        commit_index=state.commit_index,
-        leader=member_name(state.leader or ""),
-        is_read_only=state.is_read_only,
-    )
+class MemberSource(Part):
+    """The `SourceHost` of a member."""
 
+    def __init__(self, group: Served, comparer: Comparer) -> None:
+        self._group, self._state = group, group.state
+        self._entries = LogEntries(group.state)
+        # A replica must not replace the copy that a member is downloading.
+        self._copies = Copies(group.state, None)
+        self.calls = calls_of_replicas(self._copies, comparer)
+        self.tree = MemberTree(group.state)
+        self.source = Source(group.state, self._entries, self)
 
-def member_copy_part(verifier: Verifier, sender: SnapshotSender, request: CopyPart) -> CopyPart:
-    """Answer a replica's request for digests or for a copy. Threads call this."""
-    if not request.compared:
-        refusal = verifier.answer(CopyPart())
-        return sender.part(request) if refusal is None else refusal
-    answer = verifier.answer(CopyPart(compared=request.compared))
-    assert answer is not None
-    # The replica will believe these digests, so the other members must have confirmed them.
-    return answer if answer.refusal or verifier.equal_at >= request.compared else CopyPart()
+    async def run(self) -> None:
+        await self._copies.run()
+
+    def status(self) -> Status:
+        return {"replicas": self.tree.facts()}
+
+    async def close(self) -> None:
+        await self._copies.close()
+
+    def on_applied(self, batch: AppliedBatch) -> None:
+        """Have new entries sent to the replicas, if there are any."""
+        if self.source.streams:
+            self._entries.note(batch.applied)
+            self.source.on_applied()
+
+    def report(self, status: Status) -> bytes:
+        """Tell the replicas how this member is, and return what the other members hear of them."""
+        self.source.announce()
+        return self.tree.report(status)
+
+    def relayed_session(self, connection: Answering) -> Session:
+        return WorkerSession(connection, self._group, is_greeted=True)
+
+    def facts(self) -> SourceFacts:
+        """A member that has only lost its leader still feeds its replicas."""
+        state = self._state
+        is_fit = (
+            state.has_caught_up
+            and may_serve_reads(state)
+            and not state.problems.blocking(Blocks.FEEDING)
+        )
+        return SourceFacts(
+            refusal=SourceFacts.NONE if is_fit else SourceFacts.OUT_OF_SERVICE,
+            reason=not_ready_reason(state),
+            name=state.machine,
+            cluster_id=state.cluster_id,
+            level=state.level,
+            cluster_time_ms=state.cluster_time_ms(),
+            commit_index=state.commit_index,
+            leader=member_name(state.leader or ""),
+            is_read_only=state.is_read_only,
+        )

@@ -15,8 +15,9 @@ import itertools
 import json
 import time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from raftdjango.node.compat import is_of_old_worker
 from raftdjango.node.raft.proposals.pending import NOTICE_S
 from raftdjango.node.workers.sessions import WAIT_S_MAX, check_hello, refuse_old_worker
 from raftdjango.wire.replica_pb2 import Frame, Relayed
@@ -25,11 +26,11 @@ from raftdjango.write_lock.node import LAG_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
 
     from raftdjango.node.replica.state import ReplicaState
     from raftdjango.node.workers.frames import ParsedRequest
     from raftdjango.node.workers.server import Answering
+    from raftdjango.wire.status import Status
 
 LAPSE_S = 0.5
 """A replica that cannot use a grant of the write lock within this time gives the lock back."""
@@ -45,12 +46,7 @@ class Relay:
     """The sessions of one group's workers, and of the workers of the replicas that follow it."""
 
     state: ReplicaState
-    database: Path
-    command_bytes_max: int
-    status: Callable[[], dict[str, Any]]
-    held_up: Callable[[], str]
-    """Names the process that keeps the applier waiting, or returns ""."""
-    is_applier_waiting: Callable[[], bool]
+    status: Callable[[], Status]
     sessions: dict[int, RelaySession] = field(default_factory=dict)
     holding: set[RelaySession] = field(default_factory=set)
     """The sessions that hold an answer back."""
@@ -70,6 +66,10 @@ class Relay:
     def is_idle(self) -> bool:
         """Whether no worker waits for an answer or has the write lock."""
         return not self.is_held_here and not any(each.open for each in self.sessions.values())
+
+    def held_up(self) -> str:
+        """Name the process that keeps the applier waiting, or return ""."""
+        return self.state.local.held_up() if self.state.local else ""
 
     def open_session(self, connection: Answering, *, is_greeted: bool = False) -> RelaySession:
         """Return the session for a new connection."""
@@ -149,7 +149,7 @@ class RelaySession:
             return
         if body == "hello":
             self._hello(request)
-        elif self._may_be_old and parsed.is_of_old_worker():
+        elif self._may_be_old and is_of_old_worker(request, parsed.command):
             refuse_old_worker(self.connection, request.sequence)
         elif body is None or not self._is_greeted:
             self.connection.malformed(request.sequence, "expected a hello first, then requests")
@@ -171,14 +171,14 @@ class RelaySession:
             relay.send(self._number, b"")
 
     def _hello(self, request: Request) -> None:
-        state, relay = self._state, self._relay
+        state = self._state
         # A copy may have brought another cluster's id into the file just now.
-        cluster_id = b"" if state.needs_copy else state.applied.cluster_id or b""
-        if check_hello(self.connection, request, state.name, relay.database, cluster_id):
+        cluster_id = b"" if state.must_reopen.is_set() else state.cluster_id
+        if check_hello(self.connection, request, state.name, state.database, cluster_id):
             self._is_greeted, self._may_be_old = True, not request.hello.release
             answer = Answer()
             answer.welcome.cluster_id, answer.welcome.node_id = cluster_id, state.machine
-            answer.welcome.transaction_bytes_max = relay.command_bytes_max
+            answer.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
             self._send(request, answer)
 
     def _decline(self, request: Request, body: str) -> Answer | None:
@@ -208,7 +208,7 @@ class RelaySession:
         pending = self.open[request.sequence] = _Open(request, deadline)
         if body == "lock" and not request.lock.rows:
             needed = max(relay.lock_after, state.commit_index - LAG_MAX)
-            if state.applied.applied_index < needed:
+            if state.applied_index < needed:
                 # All other writers would wait for this machine. The worker asks again.
                 self._hold(pending, Answer(lock_state=LockState(waiting=True, why=LAGS)), needed)
                 return
@@ -238,14 +238,16 @@ class RelaySession:
         if request.HasField("keep_lock") and lock.granted:
             relay.holder = request.keep_lock.proposal_id, time.monotonic()
             # A holder that has written blocks this machine's applier, and so all fresh reads.
-            lock.wanted |= self._state.stopping or relay.is_applier_waiting()
+            lock.wanted |= self._state.stopping or bool(
+                relay.state.local and relay.state.local.is_locked
+            )
         index = max(
             answer.outcome.log_index,
             answer.outcome.winner_index,
             answer.refreshed.applied_index,
             lock.index if lock.granted and not request.lock.at_once else 0,
         )
-        if index <= self._state.applied.applied_index:
+        if index <= self._state.applied_index:
             self._finish(pending, answer)
         else:
             self._hold(pending, answer, index)
@@ -259,7 +261,7 @@ class RelaySession:
     def release(self) -> None:
         """Send the held answers whose entries the database shows now."""
         for pending in list(self.open.values()):
-            if pending.answer is not None and pending.index <= self._state.applied.applied_index:
+            if pending.answer is not None and pending.index <= self._state.applied_index:
                 self._finish(pending, pending.answer)
 
     def _on_late(self, pending: _Open) -> None:
@@ -300,7 +302,7 @@ class RelaySession:
 
     def _send(self, request: Request, answer: Answer) -> None:
         state = self._state
-        answer.sequence, answer.level = request.sequence, state.applied.level
+        answer.sequence, answer.level = request.sequence, state.level
         answer.cluster_time_ms, answer.time_may_lag = state.cluster_time_ms(), not state.knows_time
         self.connection.answer(answer)
 

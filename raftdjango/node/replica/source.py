@@ -8,26 +8,30 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass, field
-from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from raftdjango.node.archiving.feed import FeedGap
+from raftdjango.node.archiving.applied import FeedGap
+from raftdjango.node.link.calls import GetChunk, GetCopy, GetDigests, answer_call, decode_call
 from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
 from raftdjango.node.replica.applied import encode_entries, position_of, size_of
-from raftdjango.node.replica.channel import SOURCE, WINDOW_BYTES, Channel
+from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
+from raftdjango.node.tasks import offload
 from raftdjango.node.workers.frames import parse_frame, parse_large_frame
 from raftdjango.node.workers.server import LARGE_FRAME_BYTES, Answering
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import Batch, CopyPart
 from raftdjango.wire.replica_pb2 import Frame, Position, Relayed, SourceFacts
 from raftdjango.wire.worker_pb2 import Answer, Request
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Coroutine
 
-    from raftdjango.conf import Settings
+    from raftdjango.node.context import Context, Handlers
+    from raftdjango.node.database.comparing import Comparer
+    from raftdjango.node.database.copies import Copies
     from raftdjango.node.link.signing import Envelope
     from raftdjango.node.replica.applied import AppliedEntries
+    from raftdjango.node.replica.tree.exchange import TreeExchange
+    from raftdjango.node.replica.tree.member import MemberTree
     from raftdjango.node.workers.server import Session
     from raftdjango.wire.replica_pb2 import Follow
 
@@ -39,13 +43,6 @@ REFRESH_MS = 2000
 """How long a source tries to catch up with the cluster, before it answers a new replica."""
 
 
-class SourceSigning(NamedTuple):
-    """The `Signing` of a source, which any thread may read."""
-
-    signer: Signer
-    identity: PeerIdentity
-
-
 class EncodedBatch(NamedTuple):
     """A frame of entries."""
 
@@ -55,33 +52,47 @@ class EncodedBatch(NamedTuple):
     data: bytes
 
 
-@dataclass(eq=False)
+class SourceHost(Protocol):
+    """The member or replica whose entries a source gives."""
+
+    @property
+    def calls(self) -> Handlers:
+        """The result of `calls_of_replicas`, or nothing while the database is closed."""
+
+    @property
+    def tree(self) -> MemberTree | TreeExchange: ...
+
+    def facts(self) -> SourceFacts:
+        """Return this node's facts, with the refusal `OUT_OF_SERVICE` while it must feed nobody."""
+
+    def relayed_session(self, connection: Answering) -> Session:
+        """Return the session for a worker of a replica, which has checked its hello."""
+
+
+def calls_of_replicas(copies: Copies, comparer: Comparer) -> Handlers:
+    """Return the handlers of the only calls that a replica may make."""
+    digests = comparer.give_confirmed_digests
+    return {GetCopy: copies.describe, GetChunk: copies.read, GetDigests: digests}
+
+
 class Source:
     """The replicas that follow this node in one group. Used only on the event loop."""
 
-    settings: Settings
-    group: str
-    entries: AppliedEntries
-    facts: Callable[[], SourceFacts]
-    """Returns this node's facts, with the refusal `OUT_OF_SERVICE` while it must feed nobody."""
-    session: Callable[[Answering], Session]
-    """Makes the session for a worker of a replica, which has checked its hello."""
-    copy_part: Callable[[CopyPart], CopyPart]
-    """Answers a request for a copy or for digests, in a thread."""
-    answer_report: Callable[[bytes], bytes]
-    """Answers a replica that reports or looks for a source: see `node/replica/tree/`."""
-    streams: set[Downlink] = field(default_factory=set)
-    _batch: EncodedBatch | None = None
-    _is_closed = _is_sending_due = False
+    def __init__(self, context: Context, entries: AppliedEntries, host: SourceHost) -> None:
+        self.settings, self.group = context.settings, context.name
+        self._context, self.entries, self.host = context, entries, host
+        # Replicas have their own signer, so that they cannot make the members' boot id change.
+        self.signer = Signer(
+            self.group, SOURCE, self.settings.secret, self.settings.secret_fallbacks
+        )
+        self.streams: set[Downlink] = set()
+        self._batch: EncodedBatch | None = None
+        self._is_closed = self._is_sending_due = False
 
-    def signing(self) -> SourceSigning:
-        """Return what verifies the requests of replicas, and signs the responses."""
-        return SourceSigning(self._signer, PeerIdentity(SOURCE, self.facts().cluster_id))
-
-    @cached_property
-    def _signer(self) -> Signer:
-        """Replicas have their own, so that they cannot make the members' boot id change."""
-        return Signer(self.group, SOURCE, self.settings.secret, self.settings.secret_fallbacks)
+    @property
+    def identity(self) -> PeerIdentity:
+        """The identity under which responses to replicas are signed. Any thread may read it."""
+        return PeerIdentity(SOURCE, self._context.cluster_id)
 
     def accept(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
         """Take over the connection on which a replica has asked for a stream."""
@@ -116,7 +127,7 @@ class Source:
         """Send this node's facts. Call this once a second, and when they change."""
         self._batch = None  # It may be large.
         if following := [each for each in self.streams if each.sent is not None]:
-            facts = self.facts()
+            facts = self.host.facts()
             for stream in following:
                 stream.send_facts(facts)
 
@@ -150,7 +161,7 @@ class Downlink(Channel):
             case "follow":
                 self._begin(self._admit(frame.follow))
             case "tree":
-                self.send(Frame(call=frame.call, tree=self._source.answer_report(frame.tree)))
+                self.send(Frame(call=frame.call, tree=self._source.host.tree.answer(frame.tree)))
             case _ if self.sent is None:
                 pass
             case "relayed":
@@ -159,7 +170,7 @@ class Downlink(Channel):
                 self._room_bytes += frame.taken_bytes
                 self.on_clear()
             case "copy":
-                self._begin(self._give_copy(frame.call, CopyPart.FromString(frame.copy)))
+                self._begin(self._answer(frame.call, CopyPart.FromString(frame.copy)))
 
     def _begin(self, work: Coroutine[None, None, None]) -> None:
         def on_done(task: asyncio.Task[None]) -> None:
@@ -192,7 +203,7 @@ class Downlink(Channel):
         """Begin to feed the replica, or tell it why not."""
         source, entries = self._source, self._source.entries
         has_entries = follow.HasField("after")
-        if not source.facts().refusal and not 0 < follow.after.index <= entries.last_index:
+        if not source.host.facts().refusal and not 0 < follow.after.index <= entries.last_index:
             # A copy, too, must not take the replica's workers back to older data.
             is_fresh = await self._refresh()
             if entries.last_index < max(follow.after.index, follow.shown_index):
@@ -204,7 +215,7 @@ class Downlink(Channel):
             self._refuse(SourceFacts.GONE)
             return
         is_forked = has_entries and (position != follow.after or self._has_another_command(follow))
-        if (facts := source.facts()).refusal or is_forked:
+        if (facts := source.host.facts()).refusal or is_forked:
             self._refuse(SourceFacts.FORKED)
             return
         self._name, self.sent = follow.name, position
@@ -229,7 +240,7 @@ class Downlink(Channel):
     async def _refresh(self) -> bool:
         """Make a fresh read, as a worker would. Return whether it has succeeded."""
         caller = _Caller()
-        session = self._source.session(caller)
+        session = self._source.host.relayed_session(caller)
         try:
             request = Request(sequence=1, timeout_ms=REFRESH_MS, refresh={})
             session.request(parse_frame(request.SerializeToString()))
@@ -239,7 +250,7 @@ class Downlink(Channel):
 
     def _refuse(self, refusal: SourceFacts.Refusal) -> None:
         """Refuse, for this reason unless the source is out of service."""
-        facts = self._source.facts()
+        facts = self._source.host.facts()
         facts.refusal = facts.refusal or refusal
         self.send_facts(facts)
 
@@ -267,9 +278,12 @@ class Downlink(Channel):
         if self.sent.index < entries.last_index:
             asyncio.get_running_loop().call_soon(self.on_clear)
 
-    async def _give_copy(self, call: int, request: CopyPart) -> None:
-        part = await asyncio.to_thread(self._source.copy_part, request)
-        self.send(Frame(call=call, copy=part.SerializeToString()))
+    async def _answer(self, number: int, request: CopyPart) -> None:
+        call, calls = decode_call("copy", Batch(copy=request)), self._source.host.calls
+        answer = CopyPart(refusal="its database is closed")
+        if call is not None and type(call) in calls:
+            answer = (await answer_call(calls, call, PeerIdentity(REPLICA))).copy
+        self.send(Frame(call=number, copy=answer.SerializeToString()))
 
     # -- workers ---------------------------------------------------------------------------------
 
@@ -278,14 +292,16 @@ class Downlink(Channel):
             self.end_session(number)
             return
         if (session := self._sessions.get(number)) is None:
-            session = self._sessions[number] = self._source.session(_Worker(self, number))
+            session = self._sessions[number] = self._source.host.relayed_session(
+                _Worker(self, number)
+            )
         if len(message) <= LARGE_FRAME_BYTES:
             session.request(parse_frame(message))
         else:
             self._begin(self._request_large(session, bytearray(message)))
 
     async def _request_large(self, session: Session, message: bytearray) -> None:
-        session.request(await asyncio.to_thread(parse_large_frame, message, 0, len(message)))
+        session.request(await offload(parse_large_frame, message, 0, len(message)))
 
     def end_session(self, number: int) -> None:
         """End the session of one of the replica's workers."""

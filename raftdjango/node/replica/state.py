@@ -1,51 +1,89 @@
-"""The state of a replica's group that several of its parts read."""
+"""The context of a replica's parts: its progress in one group, and its source."""
 
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.system_tables.schema import AppliedState
+from raftdjango.entries import MemberRole, member_name
+from raftdjango.node.context import Context
+from raftdjango.node.database.divergence_marker import DivergenceMarker, write_marker
+from raftdjango.node.errors import NeedsCopy
+from raftdjango.node.limits import READY_LAG_MAX
+from raftdjango.node.problems import Kind
+from raftdjango.node.tasks import Tasks
 from raftdjango.wire.replica_pb2 import SourceFacts
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from raftdjango.node.context import Process
+    from raftdjango.node.replica.database import ReplicaDatabase
     from raftdjango.node.replica.uplink import Uplink
+    from raftdjango.system_tables.members import MemberRow
+    from raftdjango.wire.replica_pb2 import Position
 
 
-@dataclass(slots=True, eq=False)
-class ReplicaState:
-    """A replica's progress in one group. Only the event loop changes it."""
+class ReplicaState(Context):
+    """Unlike a member's context, this outlasts the openings of the database."""
 
-    name: str
-    """The name of the group."""
-    machine: str
-    outage_s: float
-    """How long without a leader counts as an outage, which no election would explain."""
-    applied: AppliedState = field(default_factory=AppliedState)
-    members: dict[str, str] = field(default_factory=dict)
-    """The URLs of the members by name, as the database has them."""
-    link: Uplink | None = None
-    """The stream to the source, while the database is in order and is fed through it."""
-    facts: SourceFacts = field(default_factory=SourceFacts)
-    """What the present or the last source has said."""
-    goal_index: int = 0
-    """The commit index when the replica came to its source. It is not ready before that entry."""
-    leaderless_since: float | None = field(default_factory=time.monotonic)
-    """Since when no source has known a leader, or None while the present one does."""
-    failures: dict[str, str] = field(default_factory=dict)
-    """Why each address did not feed this replica, since one has last done so."""
-    needs_copy: str = ""
-    """Why the database has to be replaced with a copy."""
-    fault: str = ""
-    """What keeps the replica from applying entries, and needs an operator."""
-    stopping: bool = False
-    _time: tuple[int, float] | None = None
+    def __init__(self, process: Process, name: str, database: Path) -> None:
+        super().__init__(process, name, database)
+        self.local: ReplicaDatabase | None = None
+        """The database, while it is open."""
+        self.term = self._applied_ms = 0
+        self.members: dict[str, str] = {}
+        """The URLs of the members by name, as the database has them."""
+        self.link: Uplink | None = None
+        """The stream to the source, while the database is in order and is fed through it."""
+        self.facts = SourceFacts()
+        """What the present or the last source has said."""
+        self.goal_index = 0
+        """The commit index when the replica came to its source. It is not ready before that entry."""
+        self.failures: dict[str, str] = {}
+        """Why each address did not feed this replica, since one has last done so."""
+        self.fault = ""
+        """What keeps the replica from applying entries, and needs an operator."""
+        self._time: tuple[int, float] | None = None
+        watch = self.problems.watch
+        watch(
+            Kind.CANNOT_FOLLOW,
+            lambda: self.why_unfed() if self.fault or self.must_reopen.is_set() else "",
+        )
+        watch(Kind.NO_SOURCE, lambda: "" if self.link else self.why_unfed())
+        watch(Kind.SOURCE_NOT_READY, self._describe_source)
+        watch(Kind.BEHIND, self._describe_lag)
+
+    def begin_anew(self) -> None:
+        """Forget what ended the last opening."""
+        self.tasks, self.need, self.damage = Tasks(), None, ""
+        self.must_reopen.clear()
+
+    def differs(self, why: str, *, has_forked: bool = False) -> None:
+        """Have the database replaced, also after a restart, because it is not the cluster's."""
+        self.reopen(NeedsCopy(why))
+        write_marker(self.folder, DivergenceMarker(differs=why, has_forked=has_forked))
+
+    def note_applied(self, last: Position, level: int) -> None:
+        """Take the last entry that the database shows."""
+        self.applied_index, self.term, self._applied_ms = last.index, last.term, last.cluster_ms
+        self.level = level
+
+    def note_members(self, rows: Iterable[MemberRow]) -> None:
+        """Take the table of members that the database has."""
+        serving = (row for row in rows if row.role in {MemberRole.VOTER, MemberRole.OBSERVER})
+        self.members = {member_name(row.node_id): row.url for row in serving if row.url}
+
+    @property
+    def leader(self) -> str:
+        """The leader that the present source knows, or ""."""
+        return self.facts.leader if self.link else ""
 
     @property
     def commit_index(self) -> int:
         """The last entry that the replica knows to be committed."""
-        return max(self.facts.commit_index, self.applied.applied_index)
+        return max(self.facts.commit_index, self.applied_index)
 
     @property
     def is_read_only(self) -> bool:
@@ -67,7 +105,7 @@ class ReplicaState:
     def cluster_time_ms(self) -> int:
         """Estimate the present cluster time."""
         if self._time is None:
-            return max(self.applied.time_ms, 1)
+            return max(self._applied_ms, 1)
         time_ms, heard_at = self._time
         return time_ms + int(1000 * (time.monotonic() - heard_at))
 
@@ -76,5 +114,14 @@ class ReplicaState:
         if self.fault:
             return self.fault
         failures = "; ".join(f"{url}: {why}" for url, why in self.failures.items())
-        what = f"{self.needs_copy}, so it takes a copy" if self.needs_copy else "it has no source"
+        what = f"{self.need.why}, so it takes a copy" if self.need else "it has no source"
         return f"{what} ({failures})" if failures else what
+
+    def _describe_source(self) -> str:
+        facts = self.facts
+        return facts.reason and f"its source {facts.name} is not ready: {facts.reason}"
+
+    def _describe_lag(self) -> str:
+        is_behind = self.applied_index < max(self.goal_index, self.commit_index - READY_LAG_MAX)
+        lag = self.commit_index - self.applied_index
+        return f"{lag} committed entries are not applied yet" if is_behind else ""

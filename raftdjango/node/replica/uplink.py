@@ -7,21 +7,23 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.node.link.client import (
     NO_STREAM,
-    CallRefused,
+    CallFailed,
     Peer,
     describe_failure,
     open_stream,
 )
+from raftdjango.node.link.remote import read_answer
 from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, frame_keys
 from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
 from raftdjango.wire.old_releases import OLD_RELEASES, UPGRADE
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import Batch, CopyPart
 from raftdjango.wire.replica_pb2 import Frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.conf import Settings
+    from raftdjango.node.link.calls import Answer, Call
     from raftdjango.node.link.client import OpenedStream
     from raftdjango.node.link.signing import Signer
 
@@ -59,7 +61,7 @@ class Uplink(Channel):
         peer = Peer(SOURCE, [url], f"/raft/v1/{group}", ca_file=settings.ca_file)
         try:
             opened = await open_stream(peer, "entries", signer, PeerIdentity(REPLICA), b"")
-        except (CallRefused, SignatureRefused) as refusal:
+        except (CallFailed, SignatureRefused) as refusal:
             advice = ADVICE.get(refusal.code)
             raise SourceLost(f"{refusal} {advice}" if advice else f"{refusal}") from refusal
         except OSError as error:
@@ -78,7 +80,7 @@ class Uplink(Channel):
             self.send(Frame(taken_bytes=self.untaken_bytes))
             self.untaken_bytes = 0
 
-    async def call(self, frame: Frame) -> Frame:
+    async def exchange(self, frame: Frame) -> Frame:
         """Send a frame and return its answer. Raise `SourceLost` if the stream ends first."""
         frame.call = self._last_call = self._last_call + 1
         answer: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
@@ -87,10 +89,10 @@ class Uplink(Channel):
         await self.wait_for(answer)
         return answer.result()
 
-    async def ask(self, request: CopyPart) -> CopyPart:
-        """Ask for a part of a copy, or for digests."""
-        answer = await self.call(Frame(copy=request.SerializeToString()))
-        return CopyPart.FromString(answer.copy)
+    async def call(self, call: Call[Answer]) -> Answer:
+        """Return the source's answer to a call, or raise `CallFailed` or `SourceLost`."""
+        frame = await self.exchange(Frame(copy=call.encode().copy.SerializeToString()))
+        return read_answer(call, Batch(copy=CopyPart.FromString(frame.copy)))
 
     async def wait_for(self, future: asyncio.Future[Any]) -> None:
         """Wait until the future is done, or raise `SourceLost` if the stream ends first."""

@@ -1,1 +1,1 @@
-"""Whether a group can serve: faults, free disk space, readiness and the status report."""
+"""What a node tells operators: readiness, the members' reports, health, activity and audit trail."""

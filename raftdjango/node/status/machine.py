@@ -1,49 +1,52 @@
-"""Measures what a member's report says of its machine: uptime, versions, sizes, certificate."""
+"""Measures what a member's reports say of its machine: uptime, versions, sizes, certificate."""
 
 from __future__ import annotations
 
+import math
 import shutil
+import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftdjango.node.members.versions import versions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.node.link.http.tls import ServerCertificate
+    from raftdjango.node.context import Context
+    from raftdjango.node.link.http.server import HttpServer
+    from raftdjango.wire.peer_pb2 import MemberReport
 
 MEASURE_S = 5.0
 """How long the figures from the file system, and the certificate's validity, are used again."""
 
 
 class MachineFacts:
-    """The facts about one database on this machine. They outlast a reopening of its group."""
+    """The facts about this machine, for all of its databases."""
 
-    def __init__(
-        self,
-        database: Path,
-        data_dir: Path,
-        *,
-        certificate: Callable[[], ServerCertificate | None],
-        now: Callable[[], float],
-    ) -> None:
-        self._database = database
-        self._data_dir = data_dir
-        self._certificate = certificate
-        self._now = now
-        self._started_at = now()
+    def __init__(self, server: HttpServer) -> None:
+        self._server = server
+        self._started_at = time.monotonic()
         self._versions = versions()
-        self._measured_at: float | None = None
-        self._sizes: dict[str, int] = {}
+        self._measured_at = -math.inf
+        self._sizes: dict[Path, int] = {}
+        """The free bytes by folder, and the size by database."""
         self._certificate_warning = ""
 
-    def facts(self) -> dict[str, Any]:
-        """Return the fields of a `MemberReport` that describe the machine."""
+    def describe(self, context: Context, report: MemberReport) -> None:
+        """Fill in the fields of a group's report that describe the machine."""
         self._measure()
-        uptime_s = self._now() - self._started_at
-        return {"uptime_s": uptime_s, "versions": self._versions, **self._sizes}
+        report.uptime_s = time.monotonic() - self._started_at
+        report.versions.update(self._versions)
+        sizes = self._sizes
+        with suppress(OSError):  # The database is being replaced, or its disk has failed.
+            for folder in {*context.folders} - sizes.keys():
+                sizes[folder] = shutil.disk_usage(folder).free
+            report.free_bytes = min(sizes[folder] for folder in context.folders)
+            if context.database not in sizes:
+                # The size of the -wal file says only how long it has once been.
+                sizes[context.database] = context.database.stat().st_size
+            report.database_bytes = sizes[context.database]
 
     def certificate_warning(self) -> str:
         """Return why peers refuse this node's certificate or soon will, or ""."""
@@ -51,15 +54,8 @@ class MachineFacts:
         return self._certificate_warning
 
     def _measure(self) -> None:
-        if self._measured_at is not None and self._now() - self._measured_at < MEASURE_S:
-            return
-        self._measured_at, self._sizes = self._now(), {}
-        with suppress(OSError):  # The database is being replaced, or its disk has failed.
-            database = self._database.resolve()
-            folders = self._data_dir, database.parent
-            self._sizes["free_bytes"] = min(shutil.disk_usage(each).free for each in folders)
-            # The size of the -wal file says only how long it has once been.
-            self._sizes["database_bytes"] = database.stat().st_size
-        if (certificate := self._certificate()) is not None:
-            certificate.context()  # This reads a renewed certificate.
-            self._certificate_warning = certificate.validity().warning()
+        if time.monotonic() - self._measured_at >= MEASURE_S:
+            self._measured_at, self._sizes = time.monotonic(), {}
+            if (certificate := self._server.certificate) is not None:
+                certificate.context()  # This reads a renewed certificate.
+                self._certificate_warning = certificate.validity().warning()

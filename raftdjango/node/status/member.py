@@ -1,117 +1,96 @@
-"""Collects the facts about a group that `raftctl status --json` prints.
+"""A member's piece of the status: its role, its log, the other members, and its problems by key.
 
-A follower knows about the other members only from the leader's reports (`LeaderFacts`), and
-`members_told_ms` is the age of the last report. An unknown value is null, never a guess.
+A follower knows how far the other members are only from the leader's facts, and `members_told_ms`
+is their age.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftdjango.entries import MemberRole, member_name
+from raftdjango.node.context import Part
+from raftdjango.node.problems import Kind
+from raftdjango.node.raft.leader_facts import leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.wire.old_releases import OLD_WORKER
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
-    from raftcore import Status
-    from raftcore.storage.wal import WriteAheadLog
-    from raftdjango.node.database.comparing import Verifier
-    from raftdjango.node.database.long_entry import LongEntry
-    from raftdjango.node.link.roster import Roster
-    from raftdjango.node.raft.compaction import LogCompactor
-    from raftdjango.node.raft.leader_facts import LeaderFacts
-    from raftdjango.node.raft.log_writer import LogWriter
+    from raftcore import Status as CoreStatus
+    from raftdjango.node.database.local import LocalDatabase
+    from raftdjango.node.raft.replication import Replication
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.node.raft.stuck.rejection import Rejection
-    from raftdjango.node.status.readiness import Readiness
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.peer_pb2 import MemberFact, MemberFacts
-    from raftdjango.write_lock.node import Locks
+    from raftdjango.wire.status import MemberStatus, Status
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StatusReport:
-    """Collects the status of one group from its parts. Used only on the event loop."""
+@dataclass(frozen=True)
+class RaftStatus(Part):
+    """Reads the status off the write path, which has no time to keep one."""
 
     state: GroupState
-    roster: Roster
-    leader_facts: LeaderFacts
-    store: WriteAheadLog
-    log: LogWriter
-    compaction: LogCompactor
-    readiness: Readiness
-    verifier: Verifier
-    locks: Locks
-    held_up: Callable[[], str]
-    """Names the process that keeps the applier waiting, or returns ""."""
-    long_entry: LongEntry
-    rejection: Rejection
-    queues: Callable[[], dict[str, int]]
+    raft: Replication
+    database: LocalDatabase
 
-    def facts(self) -> dict[str, Any]:
-        """Return the present status, ready to be encoded as JSON."""
-        state, store, now_ms = self.state, self.store, monotonic_ms()
+    def status(self) -> Status:
+        state, raft, store, problems = (
+            self.state,
+            self.raft,
+            self.state.opened.store,
+            self.state.problems,
+        )
         # A core that was stopped by a full disk still reports its old role and leader.
-        status = replace(state.core.status(now_ms), role=state.role, leader=state.leader)
-        report, age_ms = self.leader_facts.under(status, now_ms) or (None, None)
-        reason = self.readiness.not_ready_reason()
+        status = replace(state.core.status(monotonic_ms()), role=state.role, leader=state.leader)
+        facts, age_ms = leader_facts(state.peers, status) or (None, None)
+        damage = problems[Kind.DAMAGED]
         return {
-            "node": state.machine,
-            "group": state.name,
-            "cluster_id": state.cluster_id.hex(),
             "role": status.role.name.lower(),
             "term": status.term,
             "leader": member_name(status.leader) if status.leader else None,
-            "level": state.level,
             "commit_index": status.commit_index,
-            "applied_index": state.applied_index,
             "last_index": status.last_index,
             "log_bytes": store.content_bytes,
             "log_disk_bytes": store.size_bytes,
             "log_first_index": store.first_index,
             "log_compacted": store.first_index > 1,
-            "log_held_up_by": self.compaction.held_up_by(report) if report is not None else [],
-            "log_syncs": self.log.syncs,
-            "members": member_facts(status, self.roster.rows, report, age_ms or 0),
+            "log_held_up_by": raft.compaction.held_up_by(facts) if facts is not None else [],
+            "log_syncs": raft.log.syncs,
+            "members": member_facts(status, state.roster.rows, facts, age_ms or 0),
             "expected": {
                 member_name(row.node_id): row.url
-                for row in self.roster.rows.values()
+                for row in state.roster.rows.values()
                 if row.role is MemberRole.EXPECTED
             },
-            "peer_faults": self.readiness.peer_faults(),
+            "peer_faults": state.transport.faults(),
             "members_told_ms": age_ms,
-            "disk_low": state.disk_low or state.disk_full,
-            "ready": not reason,
-            "not_ready_reason": reason,
-            "may_serve_reads": self.readiness.may_serve_reads(),
-            "being_added": self.readiness.is_being_added(),
             "read_only": state.is_read_only,
-            "differs": self.verifier.differs,
-            "other_cluster": state.other_cluster,
-            "old_worker": OLD_WORKER if state.has_old_worker else "",
-            "damage": state.damage,
-            "healed": state.healed,
-            "from_copy": state.is_from_copy,
-            "suspect": self.verifier.is_suspect,
-            "compared_index": self.verifier.equal_at or None,
-            "long_entry": self.long_entry.facts(),
-            **self.rejection.facts(),
-            "queues": self.queues(),
-            "turns": self.locks.keeper.status(),
-            "write_lock_holder": self.held_up() or None,
+            "disk_low": problems[Kind.DISK_LOW] or problems[Kind.DISK_FULL],
+            "differs": problems[Kind.RESYNCING] or problems[Kind.DIFFERS],
+            "damage": damage + state.waits_for if damage else problems[Kind.MAY_BE_DAMAGED],
+            "other_cluster": problems[Kind.OTHER_CLUSTER],
+            "old_worker": problems[Kind.OLD_WORKER],
+            "certificate_warning": problems[Kind.CERTIFICATE],
+            "queues": {
+                "proposals": len(raft.proposals),
+                "proposal_bytes": raft.proposals.waiting_bytes,
+                "reads": len(raft.reads),
+                "log_bytes": raft.log.pending_bytes,
+                "apply_bytes": self.database.runner.pending_bytes,
+            },
+            "turns": raft.locks.keeper.status(),
         }
 
 
 def member_facts(
-    status: Status, rows: Mapping[str, MemberRow], report: MemberFacts | None, age_ms: int
-) -> list[dict[str, Any]]:
+    status: CoreStatus, rows: Mapping[str, MemberRow], report: MemberFacts | None, age_ms: int
+) -> list[MemberStatus]:
     """Return one dictionary per member. `report` is the leader's last one, `age_ms` old."""
     reported = {fact.id: fact for fact in report.members} if report is not None else {}
     last_index = report.last_index if report is not None else 0
-    facts = []
+    facts: list[MemberStatus] = []
     for member in status.members:
         me = member.id == status.node_id
         leads = member.id == status.leader
@@ -148,7 +127,7 @@ def member_facts(
     return facts
 
 
-def _match_index(status: Status, fact: MemberFact | None, *, me: bool) -> int | None:
+def _match_index(status: CoreStatus, fact: MemberFact | None, *, me: bool) -> int | None:
     if fact is not None:
         return fact.match_index
     return status.last_index if me else None

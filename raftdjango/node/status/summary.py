@@ -6,16 +6,16 @@ them judges by itself.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.node.status.condition import DISK_HANGS, NO_LEADER, sentence
+from raftdjango.node.problems import Kind, sentence
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
-    Row = Mapping[str, Any]
+    from raftdjango.wire.status import ClusterProblem, HealthStatus, MemberStatus, Status
 
 SILENT = (MemberState.DOWN, MemberState.UNKNOWN)
 SERVING = (MemberState.UP, MemberState.BEHIND)
@@ -23,7 +23,7 @@ URGENCY = (MemberState.DIFFERS, MemberState.DOWN, MemberState.NOT_READY)
 """The problems of members in these states come first, in this order."""
 
 
-def summarize(status: Mapping[str, Any]) -> dict[str, Any]:
+def summarize(status: Status) -> HealthStatus:
     """Return the `health` of a status whose members have their states and problems."""
     members = status["members"]
     if not members or status.get("cluster_id") == "":
@@ -48,12 +48,12 @@ def summarize(status: Mapping[str, Any]) -> dict[str, Any]:
     return _health(Health.HEALTHY, survives, [], f"Healthy: {margin}")
 
 
-def down(why: str) -> dict[str, Any]:
+def down(why: str) -> HealthStatus:
     """Return the `health` of a cluster of which this machine knows no running member."""
     return _health(Health.DOWN, 0, [_problem(None, sentence(why))])
 
 
-def of_replica(node: str, not_ready_reason: str, source: str) -> dict[str, Any]:
+def of_replica(node: str, not_ready_reason: str, source: str) -> HealthStatus:
     """Return the `health` that a replica knows without asking a member: its own."""
     if not_ready_reason:
         return down(f"{node} is not ready: {not_ready_reason}")
@@ -61,23 +61,27 @@ def of_replica(node: str, not_ready_reason: str, source: str) -> dict[str, Any]:
 
 
 def _health(
-    state: Health, survives: int, problems: Sequence[Row], summary: str = ""
-) -> dict[str, Any]:
+    state: Health, survives: int, problems: list[ClusterProblem], summary: str = ""
+) -> HealthStatus:
     if problems:
         first = problems[0]
         summary = f"{state.capitalize()}: {first['text']} {first['next_step']}".rstrip()
     return {"state": state.value, "survives": survives, "summary": summary, "problems": problems}
 
 
-def _problem(member: str | None, text: str, next_step: str = "") -> Row:
+def _problem(member: str | None, text: str, next_step: str = "") -> ClusterProblem:
     return {"member": member, "text": text, "next_step": next_step}
 
 
-def _leaders(members: Sequence[Row]) -> list[Row]:
+def _has(member: MemberStatus, kind: Kind) -> bool:
+    return member.get("reason_code") == kind.name.lower()
+
+
+def _leaders(members: Sequence[MemberStatus]) -> list[MemberStatus]:
     return [each for each in members if each["role"] == "leader" and each["state"] not in SILENT]
 
 
-def _outage(status: Mapping[str, Any], voters: Sequence[Row], needed: int) -> Row | None:
+def _outage(status: Status, voters: Sequence[MemberStatus], needed: int) -> ClusterProblem | None:
     """Return why the cluster cannot accept writes, or None if it can or soon will."""
     members = status["members"]
     lost = [member["id"] for member in voters if member["state"] == MemberState.DOWN]
@@ -90,7 +94,7 @@ def _outage(status: Mapping[str, Any], voters: Sequence[Row], needed: int) -> Ro
             "good: manage.py raftctl recover.",
         )
     # Such members answer heartbeats, so the leader stays although it can commit nothing.
-    hung = [member["id"] for member in voters if member["reason"].startswith(DISK_HANGS)]
+    hung = [member["id"] for member in voters if _has(member, Kind.DISK_HANGS)]
     if len(voters) - len(lost) - len(hung) < needed:
         return _problem(
             None,
@@ -112,10 +116,10 @@ def _outage(status: Mapping[str, Any], voters: Sequence[Row], needed: int) -> Ro
     return _problem(name, **cause)
 
 
-def _problems(members: Sequence[Row], *, can_commit: bool) -> Iterator[Row]:
+def _problems(members: Sequence[MemberStatus], *, can_commit: bool) -> Iterator[ClusterProblem]:
     """Yield the problems of all members, the most urgent first."""
 
-    def urgency(member: Row) -> tuple[int, str]:
+    def urgency(member: MemberStatus) -> tuple[int, str]:
         state = member["state"]
         return URGENCY.index(state) if state in URGENCY else len(URGENCY), member["id"]
 
@@ -127,7 +131,7 @@ def _problems(members: Sequence[Row], *, can_commit: bool) -> Iterator[Row]:
         elif member["state"] == MemberState.UNKNOWN and not member.get("is_unreached"):
             yield _problem(name, f"{name} has not been heard yet.", "Wait a few seconds.")
         yield from (_problem(name, **problem) for problem in member["problems"])
-        if member["reason"].startswith(NO_LEADER) and _leaders(members):
+        if _has(member, Kind.NO_LEADER) and _leaders(members):
             yield _problem(
                 name, f"{name} does not hear the leader.", "If this lasts, check the network."
             )
@@ -140,7 +144,7 @@ def _problems(members: Sequence[Row], *, can_commit: bool) -> Iterator[Row]:
             yield _problem(name, f"{name} gets its vote as soon as it has caught up.")
 
 
-def _missing(member: Row, *, can_commit: bool) -> Row:
+def _missing(member: MemberStatus, *, can_commit: bool) -> ClusterProblem:
     """Return the problem of a member that is down. Changing the members takes a commit."""
     name, advice = member["id"], "Start its raftnode."
     if can_commit:
@@ -149,14 +153,14 @@ def _missing(member: Row, *, can_commit: bool) -> Row:
     return _problem(name, f"{name} is down.", advice)
 
 
-def _awaited(name: str) -> Row:
+def _awaited(name: str) -> ClusterProblem:
     """Return the problem of a machine that may join. A replacement is not over until it has."""
     advice = f"Start its raftnode. If it is not to come: manage.py raftctl remove {name}."
     return _problem(None, f"{name} has yet to join.", advice)
 
 
-def _distinct(problems: Iterable[Row]) -> list[Row]:
-    by_text: dict[str, Row] = {}
+def _distinct(problems: Iterable[ClusterProblem]) -> list[ClusterProblem]:
+    by_text: dict[str, ClusterProblem] = {}
     for problem in problems:
         by_text.setdefault(problem["text"], problem)
     return list(by_text.values())

@@ -9,8 +9,6 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftdjango.entries import MalformedCommand, decode_command
-from raftdjango.entries.entry_pb2 import Command
-from raftdjango.entries.locked_rows import body_field
 from raftdjango.wire import worker_pb2
 
 
@@ -28,17 +26,6 @@ class ParsedRequest(NamedTuple):
         if self.known_fault is None:
             return _find_fault(self.request.propose.proposal_id, self.command)
         return self.known_fault
-
-    def is_of_old_worker(self) -> bool:
-        """Return whether a worker that names no release shows by this request that it is not 0.3."""
-        match self.request.WhichOneof("body"):
-            case "lock":
-                return not self.request.lock.caller
-            case "propose":
-                is_write_set = body_field(self.command) == Command.WRITE_SET_FIELD_NUMBER
-                return is_write_set and not self.request.propose.patient
-            case body:
-                return body is None  # It asks for a range of keys.
 
 
 def parse_frame(frame: bytes) -> ParsedRequest:

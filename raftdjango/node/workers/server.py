@@ -67,7 +67,7 @@ class WorkerSocket:
         self._session = session
         self._listener: socket.socket | None = None
         self._opening: set[asyncio.Task[object]] = set()
-        self.is_stopped = False
+        self.is_stopped = True
         self._connections: set[Connection] = set()
         self._input_bytes = 0
         self._paused: list[Connection] = []
@@ -76,7 +76,7 @@ class WorkerSocket:
     def __len__(self) -> int:
         return len(self._connections)
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Listen on the socket.
 
         An existing socket file is stale, because the caller holds the data directory's lock.
@@ -122,7 +122,7 @@ class WorkerSocket:
         if task.cancelled() or task.exception() is not None:
             accepted.close()
 
-    async def stop(self) -> None:
+    def stop(self) -> None:
         """Close every connection. The clients will repeat their requests to the next raftnode."""
         self.is_stopped = True
         if self._listener is not None:

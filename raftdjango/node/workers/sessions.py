@@ -10,11 +10,13 @@ import json
 import logging
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import VerdictKind, encode_verdict
 from raftdjango.entries.locked_rows import is_write
+from raftdjango.node.compat import is_of_old_worker
 from raftdjango.node.limits import WORKER_REQUESTS_MAX
+from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire import worker_pb2
 from raftdjango.wire.old_releases import OLD_WORKER
@@ -23,15 +25,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.applier import Applied
-    from raftdjango.applier.conflict_winners import ConflictWinners
-    from raftdjango.node.raft.group_commit import GroupCommit
-    from raftdjango.node.raft.proposals.pending import Proposals
-    from raftdjango.node.raft.reads import IndexReads
+    from raftdjango.node.context import Context
+    from raftdjango.node.database.local import LocalDatabase
+    from raftdjango.node.raft.replication import Replication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.activity.exchange import ActivityExchange
     from raftdjango.node.workers.frames import ParsedRequest
     from raftdjango.node.workers.server import Answering
-    from raftdjango.write_lock.node import Locks
+    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -43,38 +44,31 @@ WAIT_S_MAX = 3600.0
 """The longest timeout that a worker can ask for."""
 
 
+OLD_WORKER_S = 60.0
+"""For how long the status tells of a refused worker, which may have ended since."""
+
+
+class HasStatus(Protocol):
+    def status(self) -> Status: ...
+
+
+class Served(HasStatus, Protocol):
+    """The parts of a member's `Group` that its workers use."""
+
+    state: GroupState
+    database: LocalDatabase
+    raft: Replication
+    activity: ActivityExchange
+
+
 class WorkerSession:
     """Handles the requests of one connection. Used only on the event loop."""
 
-    def __init__(
-        self,
-        connection: Answering,
-        *,
-        state: GroupState,
-        database: Path,
-        command_bytes_max: int,
-        group_commit: GroupCommit,
-        proposals: Proposals,
-        locks: Locks,
-        reads: IndexReads,
-        winners: ConflictWinners,
-        status: Callable[[], dict[str, Any]],
-        activity: ActivityExchange,
-        has_long_entry: Callable[[], bool],
-        is_greeted: bool = False,
-    ) -> None:
+    def __init__(self, connection: Answering, group: Served, *, is_greeted: bool = False) -> None:
         """With `is_greeted`, the worker is on a replica, which has checked its hello."""
-        self._state = state
-        self._database = database
-        self._command_bytes_max = command_bytes_max
-        self._group_commit = group_commit
-        self._proposals = proposals
-        self._locks = locks
-        self._reads = reads
-        self._winners = winners
-        self._status = status
-        self._activity, self._meter = activity, activity.meter
-        self._has_long_entry = has_long_entry
+        self._group, self._state, raft = group, group.state, group.raft
+        self._group_commit, self._meter = raft.loop.group_commit, group.activity.meter
+        self._proposals, self._locks, self._reads = raft.proposals, raft.locks, raft.reads
         self._connection: Answering | None = connection
         self._is_greeted = is_greeted
         self._may_be_old = False
@@ -92,7 +86,7 @@ class WorkerSession:
             self._hello(request)
             return
         handler = self._HANDLERS.get(body or "")
-        if self._may_be_old and taken.is_of_old_worker():
+        if self._may_be_old and is_of_old_worker(request, taken.command):
             self._refuse_old_worker(connection, request.sequence)
         elif handler is None or not self._is_greeted:
             connection.malformed(request.sequence, "expected a hello first, then requests")
@@ -118,20 +112,23 @@ class WorkerSession:
     def _hello(self, request: worker_pb2.Request) -> None:
         state, connection = self._state, self._connection
         assert connection is not None
-        if not check_hello(connection, request, state.name, self._database, state.cluster_id):
+        if not check_hello(connection, request, state.name, state.database, state.cluster_id):
             return
         self._is_greeted, self._may_be_old = True, not request.hello.release
         answer = self._new_answer(request.sequence)
         answer.welcome.cluster_id = state.cluster_id
         answer.welcome.node_id = state.node_id
-        answer.welcome.transaction_bytes_max = self._command_bytes_max
+        answer.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
         connection.answer(answer)
 
     def _refuse_old_worker(self, connection: Answering, sequence: int) -> None:
         state = self._state
-        if not state.has_old_worker:
+        if not state.problems[Kind.OLD_WORKER]:
             logger.error("Group %s: %s.", state.name, OLD_WORKER)
-        state.old_worker_at = state.now()
+        told_until = state.now() + OLD_WORKER_S
+        state.problems.watch(
+            Kind.OLD_WORKER, lambda: OLD_WORKER if state.now() < told_until else ""
+        )
         refuse_old_worker(connection, sequence)
 
     def _propose(self, taken: ParsedRequest, deadline: float) -> None:
@@ -164,7 +161,7 @@ class WorkerSession:
             return
 
         is_blind = propose.may_send_back and propose.proposal_id not in self._locking
-        if is_blind and propose.patient and self._has_long_entry():
+        if is_blind and propose.patient and self._group.database.long_entry.index:
             # In the log it would wait without a limit. In the queue for the lock it can give up.
             self._refuse(sequence, NodeRefusal(Reason.LOCKED, "a long entry is being applied"))
             return
@@ -208,7 +205,7 @@ class WorkerSession:
         outcome.verdict = encode_verdict(verdict)
         outcome.log_index = applied.index
         if verdict.kind is not VerdictKind.APPLIED:
-            won = self._winners.find(applied.index, verdict)
+            won = self._group.database.runner.winners.find(applied.index, verdict)
             outcome.winner_index = won or self._state.applied_index
         self._send(answer)
 
@@ -246,8 +243,8 @@ class WorkerSession:
         if self._proposals.closed is not None:
             self._refuse(sequence, self._proposals.closed)
             return
-        if self._state.yields or self._state.is_read_only:
-            answered(worker_pb2.LockState(why=self._state.yields or NO_MAJORITY))
+        if (why := self._state.problems.blocking(Blocks.WRITES)) or self._state.is_read_only:
+            answered(worker_pb2.LockState(why=why or NO_MAJORITY))
             return
         self._locking.add(take.proposal_id)
         self._meter.on_lock_request(take)
@@ -274,8 +271,10 @@ class WorkerSession:
 
     def _get_status(self, taken: ParsedRequest, deadline: float) -> None:
         answer = self._new_answer(taken.request.sequence)
-        facts = self._activity.facts if taken.request.get_status.activity else self._status
-        answer.status.json = json.dumps(facts())
+        group, wants_activity = self._group, taken.request.get_status.activity
+        answer.status.json = json.dumps(
+            group.activity.facts() if wants_activity else group.status()
+        )
         self._send(answer)
 
     def _new_answer(self, sequence: int) -> worker_pb2.Answer:
@@ -306,6 +305,40 @@ class WorkerSession:
         "keep_lock": _keep_lock,
         "unlock": _end_lock,
     }
+
+
+class ClosedSession:
+    """Handles the requests of one connection while a member's database is closed."""
+
+    def __init__(
+        self, connection: Answering, context: Context, member: HasStatus, *, is_disk_full: bool
+    ) -> None:
+        self._connection, self._context, self._member = connection, context, member
+        self._is_disk_full = is_disk_full
+
+    def request(self, parsed: ParsedRequest) -> None:
+        """Have the worker wait, unless only an operator can help."""
+        context, request = self._context, parsed.request
+        # The worker learns the cluster time anew before it relies on it.
+        answer = worker_pb2.Answer(
+            sequence=request.sequence, cluster_time_ms=1, time_may_lag=True, level=context.level
+        )
+        match request.WhichOneof("body"):
+            case "hello":
+                answer.welcome.transaction_bytes_max = context.settings.transaction_bytes_max
+            case "get_status":
+                answer.status.json = json.dumps(self._member.status())
+            case _:
+                why = f"on node {context.machine} {self._member.status()['not_ready_reason']}."
+                answer.refusal.reason, answer.refusal.message = (
+                    (worker_pb2.Refusal.STOPPED_APPLYING, f"Nothing was written: {why}")
+                    if self._is_disk_full
+                    else (worker_pb2.Refusal.STOPPING, why)
+                )
+        self._connection.answer(answer)
+
+    def closed(self) -> None:
+        """Do nothing, since the worker holds no locks."""
 
 
 def refuse_old_worker(connection: Answering, sequence: int) -> None:

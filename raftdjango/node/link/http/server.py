@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http import HTTPStatus
 from io import BytesIO
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import h11
@@ -29,7 +29,6 @@ from rest_framework.response import Response
 
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.http.address import addresses, is_loopback
-from raftdjango.node.link.http.served import REQUEST_KEY, Switching
 from raftdjango.node.link.http.tls import HANDSHAKE, ServerCertificate
 from raftdjango.node.link.http.wire import BODY_BYTES_MAX, TooLong, next_event, read_body
 from raftdjango.node.link.http.wrong_logins import WrongLogins
@@ -38,15 +37,20 @@ from raftdjango.node.resources import OPEN_FILES_RESERVED_FROM_HTTP, is_reserved
 
 if TYPE_CHECKING:
     from asyncio import StreamReader, StreamWriter
-    from collections.abc import Callable
+    from collections.abc import Callable, Coroutine
 
-    from raftdjango.node.link.http.served import ServedNode
+    from raftdjango.conf import Settings
 
 logger = logging.getLogger("raftdjango.node")
 
+T = TypeVar("T")
+
 URLCONF = "raftdjango.api.urls"
+REQUEST_KEY = "raftdjango.server"
+"""The key in `request.META` under which the views find the `HttpServer`, and by it the node."""
 LIVE_PATH = b"/raft/v1/health/live"
-ON_LOOP_S = 5.0
+ON_LOOP_S = 30.0
+"""How long a view waits for the event loop, or for the answer to a call."""
 ACCEPT_AGAIN_S = 0.5
 """The pause after `accept` has failed, most likely because no file descriptor was free."""
 STOP_S = 1.0
@@ -69,11 +73,23 @@ THREADS = 8
 PASSWORD_THREADS = 2
 
 
+class Switching(Response):
+    """A "101 Switching Protocols" response, after which the connection carries another protocol."""
+
+    def __init__(self, protocol: str, begin: Callable[[StreamWriter], None]) -> None:
+        """The server calls `begin` on the event loop to hand the connection over."""
+        headers = {"Connection": "Upgrade", "Upgrade": protocol}
+        super().__init__(b"", status=101, headers=headers)
+        self.begin = begin
+
+
 class HttpServer:
     """Serves the endpoints of one node. Create and use it on the event loop."""
 
-    def __init__(self, node: ServedNode) -> None:
+    def __init__(self, settings: Settings, node: object) -> None:
+        self.settings = settings
         self.node = node
+        """The node of a higher layer, which only the views use."""
         self.address: tuple[str, int] = ("", 0)
         self.connections: dict[asyncio.Task[None], bool] = {}
         """The task of each open connection, and whether it is handling a request."""
@@ -91,7 +107,7 @@ class HttpServer:
 
     async def start(self) -> None:
         """Bind the port and begin to serve, or raise `StartRefused`."""
-        settings = self.node.settings
+        settings = self.settings
         self._loop = asyncio.get_running_loop()
         if settings.speaks_tls:
             self.certificate = ServerCertificate(settings)
@@ -124,14 +140,18 @@ class HttpServer:
         for pool in (self._pool, self._password_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 
-    def on_loop(self, call: Callable[[], Any]) -> Any:
+    def on_loop(self, call: Callable[[], T]) -> T:
         """Run `call` on the event loop and return its result. This is for request threads."""
-        assert self._loop is not None
 
-        async def call_on_loop() -> Any:
+        async def call_on_loop() -> T:
             return call()
 
-        return asyncio.run_coroutine_threadsafe(call_on_loop(), self._loop).result(ON_LOOP_S)
+        return self.run_on_loop(call_on_loop())
+
+    def run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        """Do the same with a coroutine."""
+        assert self._loop is not None
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(ON_LOOP_S)
 
     # -- connections ---------------------------------------------------------------------------
 
@@ -227,7 +247,7 @@ class HttpServer:
 
     async def _respond(self, head: h11.Request, body: bytes, writer: StreamWriter) -> HttpResponse:
         if self.certificate is not None and writer.get_extra_info("sslcontext") is None:
-            detail = f"This node speaks TLS only. Call it at {self.node.settings.url}."
+            detail = f"This node speaks TLS only. Call it at {self.settings.url}."
             return refusal(HTTPStatus.BAD_REQUEST, "tls_required", detail)
         if len(self.connections) > CONNECTIONS_MAX:
             detail = f"This node serves {CONNECTIONS_MAX} connections; try later."

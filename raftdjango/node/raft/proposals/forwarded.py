@@ -29,19 +29,10 @@ _RESULTS = {
 class Forwards:
     """Appends forwarded proposals, or holds them back for a lock. Used only on the event loop."""
 
-    def __init__(
-        self,
-        state: GroupState,
-        *,
-        append: Callable[[bytes, bytes], Placement],
-        send: Callable[[str, ForwardAnswer], None],
-        queue: Callable[[str, ForwardAnswer], None],
-    ) -> None:
-        """`append(proposal_id, command)` appends as the leader. The others are the transport's."""
-        self._state = state
-        self._append = append
-        self._send = send
-        self._queue = queue
+    def __init__(self, state: GroupState, *, append: Callable[[bytes, bytes], Placement]) -> None:
+        """`append(proposal_id, command)` appends as the leader."""
+        self._state, self._append = state, append
+        self._send, self._queue = state.transport.send, state.transport.queue
         self._held: dict[bytes, tuple[str, Forward]] = {}
         self._bytes = 0
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftcore import NotLeader, ProposalRefused
 from raftdjango.node.limits import RECENT_IDS_MAX
+from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
@@ -36,7 +37,6 @@ class Intake:
         *,
         command_bytes_max: int,
         overloaded: Callable[[], bool],
-        now_ms: Callable[[], int],
         admit: Callable[[bytes, bytes], NotAppended | None] = lambda proposal_id, command: None,
     ) -> None:
         """`overloaded()` says whether too many entries wait for the log writer or the applier.
@@ -46,7 +46,6 @@ class Intake:
         self._core = core
         self._command_bytes_max = command_bytes_max
         self._overloaded = overloaded
-        self._now_ms = now_ms
         self._admit = admit
         self._recent: dict[bytes, tuple[int, int]] = {}
 
@@ -61,7 +60,7 @@ class Intake:
         if self._overloaded():
             return NotAppended.BUSY
         try:
-            placed = self._core.propose(command, self._now_ms())
+            placed = self._core.propose(command, monotonic_ms())
         except NotLeader:
             return NotAppended.NOT_LEADER
         except ProposalRefused as refusal:

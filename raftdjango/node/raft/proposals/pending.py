@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, encode_command
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
+from raftdjango.node.problems import Blocks, Kind
 from raftdjango.wire import worker_pb2
 from raftdjango.wire.peer_pb2 import ForwardAnswer
 from raftdjango.wire.placement import NotAppended, Placement
@@ -367,15 +368,14 @@ class Proposals:
         if not (self._open or waiting.internal):
             return
         state = self._state
-        if not (waiting.was_sent or waiting.internal) and (state.yields or state.looks_around):
-            if state.yields:
-                why = f"Nothing was written: {state.yields}."
-                self._settle(waiting, NodeRefusal(Reason.UNAVAILABLE, why))
+        is_new = not (waiting.was_sent or waiting.internal)
+        if is_new and (why := state.problems.blocking(Blocks.WRITES)):
+            self._settle(waiting, NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {why}."))
             return
         leader = state.leader
-        if leader is None:
+        if leader is None or (is_new and state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]):
             return
-        if not (waiting.was_sent or waiting.internal) and self._held_up():
+        if is_new and self._held_up():
             # The write would be committed, but this node could not apply and confirm it. The worker
             # might then repeat it.
             return
@@ -442,7 +442,9 @@ class Proposals:
             if self._state.leader is None
             else "the cluster has not formed yet"
             if not self._open
-            else locked or self._state.looks_around or "the leader was busy"
+            else locked
+            or self._state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
+            or "the leader was busy"
         )
         return NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {why}.")
 

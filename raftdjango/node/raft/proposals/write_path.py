@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.node.link.interface import Forward
-from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.forwarded import Forwards
 from raftdjango.node.raft.proposals.leader import Intake
 from raftdjango.node.raft.proposals.pending import Proposals
@@ -21,10 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.node.database.applier_runner import AppliedBatch
-    from raftdjango.node.link.interface import PeerItem
+    from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.peer_pb2 import LockMessage
 
 
 class WritePath:
@@ -34,35 +32,24 @@ class WritePath:
         self,
         state: GroupState,
         raft_loop: RaftLoop,
+        database: LocalDatabase,
         *,
-        send: Callable[[str, PeerItem], None],
-        queue: Callable[[str, PeerItem], None],
         overloaded: Callable[[], bool],
-        held_up: Callable[[], str],
-        command_bytes_max: int,
-        election_timeout_s: float,
     ) -> None:
-        """`send` and `queue` are the transport's methods.
-
-        `overloaded` says whether too many entries wait for the log writer or the applier. `held_up`
-        names the process that keeps the applier waiting, or returns "".
-        """
-        self._state = state
-        self._raft_loop = raft_loop
-        self._send = send
-        self.held_up = held_up
-        self.now = state.now
-        self.locks = Locks(self, election_timeout_s=election_timeout_s)
+        """`overloaded` says whether too many entries wait for the log writer or the applier."""
+        self._state, self._raft_loop = state, raft_loop
+        self.send_lock_message = self._send = state.transport.send
+        self.held_up, self.now = database.held_up, state.now
+        self.locks = Locks(self, election_timeout_s=state.settings.election_timeout_ms / 1000)
         self._intake = Intake(
             raft_loop.core,
-            command_bytes_max=command_bytes_max,
+            command_bytes_max=state.settings.transaction_bytes_max,
             overloaded=overloaded,
-            now_ms=monotonic_ms,
             admit=self.locks.keeper.admit,
         )
-        self.forwards = Forwards(state, append=self._append, send=send, queue=queue)
+        self.forwards = Forwards(state, append=self._append)
         self.proposals = Proposals(
-            state, append=self._append, forward=self._forward, held_up=held_up
+            state, append=self._append, forward=self._forward, held_up=self.held_up
         )
 
     def on_leader(self) -> None:
@@ -91,7 +78,7 @@ class WritePath:
     def _forward(self, to: str, proposal_id: bytes, command: bytes) -> None:
         self._send(to, Forward(proposal_id=proposal_id, command=command))
 
-    # -- what `Locks` calls and reads, besides `now` and `held_up` -----------------------------
+    # -- what `Locks` calls and reads, besides three attributes --------------------------------
 
     def retry_held(self, proposal_id: bytes) -> None:
         """Try again to append a proposal that was held back for a lock."""
@@ -102,10 +89,6 @@ class WritePath:
         """Tell the sender of a proposal that was held back for a lock that it was not appended."""
         self.forwards.send_back(proposal_id)
         self.proposals.on_locked(proposal_id)
-
-    def send_lock_message(self, to: str, item: LockMessage) -> None:
-        """Send a message about locks to a peer."""
-        self._send(to, item)
 
     @property
     def node_id(self) -> str:

@@ -19,34 +19,38 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftcore import NotLeader, ProposalRefused
 from raftcore.types import Role
+from raftdjango.applier import Gate
 from raftdjango.applier.errors import is_of_the_entry
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, MemberRole, Reject, encode_command, member_name
+from raftdjango.node.context import Part
 from raftdjango.node.database.long_entry import tables_of
+from raftdjango.node.link.calls import RejectEntry
+from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.raft import faults
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.raft.stuck.crashes import PAUSE_S, KeepsDying
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.stuck.crashes import PAUSE_S, CrashCounter, KeepsDying
 from raftdjango.node.raft.stuck.decision import Decision
 from raftdjango.node.raft.stuck.record import Promise
+from raftdjango.node.tasks import every
 from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raftcore.storage.protocol import LogStore
-    from raftdjango.applier import Applier
     from raftdjango.entries import Body
-    from raftdjango.node.database.long_entry import LongEntry
-    from raftdjango.node.link.roster import Roster
-    from raftdjango.node.raft.loop import RaftLoop
+    from raftdjango.node.context import Handlers
+    from raftdjango.node.database.local import LocalDatabase
+    from raftdjango.node.raft.replication import Replication
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.node.raft.stuck.record import RejectionRecord
+    from raftdjango.wire.status import Status, StuckEntryStatus
 
 logger = logging.getLogger("raftdjango.node")
 
+TICK_S = 0.2
 REPORT_S = 1.0
 """How often a stuck node reports to the others."""
 REPORT_VALID_S = 5.0
@@ -58,45 +62,24 @@ REASON_LENGTH_MAX = 1000
 BY_OPERATOR = "Nothing was written: all nodes were stuck on this write, so an operator rejected it."
 
 
-class Rejection:
-    """One node's part in rejecting entries. Used only on the event loop."""
+class Rejection(Part):
+    """One node's part in rejecting entries."""
 
     def __init__(
         self,
         state: GroupState,
-        raft_loop: RaftLoop,
-        *,
-        applier: Applier,
-        log: LogStore,
-        record: RejectionRecord,
-        roster: Roster,
-        long_entry: LongEntry,
-        send: Callable[[str, StuckEntry], None],
-        delay_requests: Callable[[str], None],
-        on_fault: Callable[[BaseException], None],
-        reopen: Callable[[], None],
-        fail_node: Callable[[str], None],
+        raft: Replication,
+        database: LocalDatabase,
+        passed_index: int | None,
     ) -> None:
-        """`delay_requests(why)` has workers try again later.
-
-        `on_fault` handles an error of the applier that does not end in a rejection.
-        """
-        self._state = state
-        self._raft_loop = raft_loop
-        self._applier = applier
-        self._log = log
-        self._record = record
-        self._roster = roster
-        self._long_entry = long_entry
-        self._send = send
-        self._delay_requests = delay_requests
-        self._on_fault = on_fault
-        self._reopen = reopen
-        self._fail_node = fail_node
-        self._old_index = log.last_index
+        """`passed_index` is that of the opening before, if this process has had one."""
+        opened = state.opened
+        self._state, self._raft, self._database = state, raft, database
+        self._applier, self._record = database.applier, opened.rejections
+        self._crashes = CrashCounter(state.folder, last_index=opened.store.last_index)
+        self._applier.gate = Gate(self._record.rejected, self._crashes.on_entry)
+        self._old_index = opened.store.last_index if passed_index is None else passed_index
         """An earlier run may have applied the entries up to this one, and lost them in a crash."""
-        self._reports: dict[str, tuple[StuckEntry, float]] = {}
-        """By member: its last report, and when that came."""
         self._report_at = 0.0
         self._error: BaseException | None = None
         """The error that has stopped the applier."""
@@ -108,14 +91,24 @@ class Rejection:
         self._decision: Decision | None = None
         self._is_decision_saved = False
         self._append_at = 0.0
-        self.applied_elsewhere = 0
-        """The last entry on which this node was stuck although another member has applied it."""
-        if record.promise is not None:
-            self._keep(record.promise)
+        if self._record.promise is not None:
+            self._keep(self._record.promise)
+        state.problems.watch(Kind.STUCK_ENTRY, self._describe_stuck_entry)
+        state.problems.watch(Kind.LEFT_BEHIND, self._describe_left_behind)
 
-    def continue_from(self, old: Rejection) -> None:
-        """Take over from the group that this process has closed, which knows what was applied."""
-        self._old_index = max(old._old_index, old._applier.gate.passed_index)
+    @property
+    def passed_index(self) -> int:
+        """The last entry that this node may have applied, now or in an earlier run."""
+        return max(self._old_index, self._applier.gate.passed_index)
+
+    def handlers(self) -> Handlers:
+        return {StuckEntry: self.on_report, RejectEntry: self._on_request}
+
+    async def run(self) -> None:
+        await every(TICK_S, self._tick)
+
+    async def close(self) -> None:
+        self._crashes.close()
 
     # -- events --------------------------------------------------------------------------------
 
@@ -127,7 +120,8 @@ class Rejection:
         logger.debug("The applier of group %s failed", self._state.name, exc_info=error)
         self._stopped_at = self._state.now()
         if self._is_first_attempt:
-            self._delay_requests(f"the nodes are deciding about entry {self._stuck_index}")
+            why = f"the nodes are deciding about entry {self._stuck_index}"
+            self._raft.proposals.close(NodeRefusal(Reason.BUSY, why))
         else:
             self._handle_error()
         self._report()
@@ -135,19 +129,21 @@ class Rejection:
 
     def on_report(self, sender: str, report: StuckEntry) -> None:
         """Act on another member's report."""
-        self._reports[sender] = report, self._state.now()
         if (until_ms := report.promised_until_ms) > self._state.cluster_time_ms():
             members = tuple(report.lost), tuple(report.restarted)
             self._make(Promise(report.index, until_ms, report.reason, *members))
         elif until_ms:
             self._append(Barrier())  # Only an entry with a later time releases the sender.
         if not report.is_answer:
-            self._send(sender, self._own_report(report.index, is_answer=True))
+            self._state.transport.send(sender, self._own_report(report.index, is_answer=True))
         if report.progress == StuckEntry.APPLIED and report.index == self._reported_index:
-            self.applied_elsewhere = report.index
+            self._state.applied_elsewhere = report.index
             self._handle_error()
         self._promise_if_all_failed()
         self._lead()
+
+    async def _on_request(self, call: RejectEntry, caller: object) -> None:
+        self.reject(call.reject)
 
     def reject(self, request: StuckEntry) -> None:
         """Begin to reject an entry for an operator, who names members by their machines."""
@@ -158,7 +154,7 @@ class Rejection:
         until_ms = self._state.cluster_time_ms() + PROMISE_MS
         self._make(Promise(request.index, until_ms, BY_OPERATOR, lost, restarted))
 
-    def tick(self) -> None:
+    def _tick(self) -> None:
         """Repeat reports, and follow the log while there is a promise."""
         if not self._reported_index:
             return
@@ -169,27 +165,43 @@ class Rejection:
             self._lead()
             self._await_decision(self._promise)
         elif isinstance(self._error, KeepsDying) and now > self._stopped_at + PAUSE_S:
-            self._reopen()
+            self._state.reopen()
         elif now > self._stopped_at + REPORT_VALID_S:
             self._handle_error()
 
-    def facts(self) -> dict[str, Any]:
-        """Return this part of the node's status."""
-        index, stuck = self._stuck_index, None
-        if index:
-            current, command = self._applier.current or (0, None)
-            reports = self._recent_reports(index)
-            stuck = {
-                "index": index,
-                "tables": tables_of(command) if current == index else [],
-                "error": str(self._error) if self._error and not self._promise else None,
-                "restarted": [member_name(each) for each in reports if reports[each].has_restarted],
-                "members": {
-                    member_name(member): _progress_name(reports.get(member))
-                    for member in self._members()
-                },
-            }
-        return {"stuck_entry": stuck, "rejected_entries": sorted(self._record.rejected)}
+    def status(self) -> Status:
+        return {
+            "stuck_entry": self._stuck_entry(),
+            "rejected_entries": sorted(self._record.rejected),
+        }
+
+    def _stuck_entry(self) -> StuckEntryStatus | None:
+        if not (index := self._stuck_index):
+            return None
+        current, command = self._applier.current or (0, None)
+        reports = self._recent_reports(index)
+        return {
+            "index": index,
+            "tables": tables_of(command) if current == index else [],
+            "error": str(self._error) if self._error and not self._promise else None,
+            "restarted": [member_name(each) for each in reports if reports[each].has_restarted],
+            "members": {
+                member_name(member): _progress_name(reports.get(member))
+                for member in self._members()
+            },
+        }
+
+    def _describe_stuck_entry(self) -> str:
+        index = self._stuck_index
+        reports = self._recent_reports(index).values() if index else ()
+        if not index or any(each.progress == StuckEntry.APPLIED for each in reports):
+            return ""
+        return f"No member has applied entry {index} yet, and later writes wait for it."
+
+    def _describe_left_behind(self) -> str:
+        state = self._state
+        is_behind = state.applied_elsewhere > state.applied_index
+        return state.problems.blocking(Blocks.APPLYING) if is_behind else ""
 
     # -- reports -------------------------------------------------------------------------------
 
@@ -203,13 +215,19 @@ class Rejection:
         """The entry on which this node is stuck, or 0."""
         if self._promise is not None:
             return self._promise.index
-        return self._applier.state.applied_index + 1 if self._error else self._long_entry.index
+        return (
+            self._applier.state.applied_index + 1
+            if self._error
+            else self._database.long_entry.index
+        )
 
     @property
     def _reported_index(self) -> int:
         """The entry about which this node asks the others, or 0. A full log stops it, too."""
         state = self._state
-        return self._stuck_index or (state.applied_index + 1 if state.disk_full else 0)
+        return self._stuck_index or (
+            state.applied_index + 1 if state.problems[Kind.DISK_FULL] else 0
+        )
 
     @property
     def _is_first_attempt(self) -> bool:
@@ -220,7 +238,7 @@ class Rejection:
 
     def _members(self) -> list[str]:
         """Return every machine that may have received the entry, whether it votes or not."""
-        rows = self._roster.rows.values()
+        rows = self._state.roster.rows.values()
         members = {row.node_id for row in rows if row.role is not MemberRole.EXPECTED}
         members.update(each.id for each in self._state.core.status(monotonic_ms()).members)
         return sorted(members | {self._state.node_id})
@@ -244,25 +262,18 @@ class Rejection:
 
     def _report(self) -> None:
         self._report_at = self._state.now() + REPORT_S
-        report = self._own_report(self._reported_index)
-        for member in self._members():
-            if member != self._state.node_id:
-                self._send(member, report)
+        self._state.send_to_all(self._own_report(self._reported_index))
 
     def _recent_reports(self, index: int) -> dict[str, StuckEntry]:
         """Return the recent reports about an entry by member, including this node's own."""
-        oldest = self._state.now() - REPORT_VALID_S
-        reports = {
-            member: report
-            for member, (report, heard_at) in self._reports.items()
-            if report.index == index and heard_at >= oldest
-        }
+        recent = self._state.peers.recent(StuckEntry, REPORT_VALID_S)
+        reports = {member: report for member, report in recent.items() if report.index == index}
         return reports | {self._state.node_id: self._own_report(index)}
 
     def _handle_error(self) -> None:
         if self._error is not None and self._promise is None and not self._is_error_handled:
             self._is_error_handled = True
-            self._on_fault(self._error)
+            faults.on_applier_fault(self._state, self._error)
 
     # -- the promise ---------------------------------------------------------------------------
 
@@ -301,7 +312,7 @@ class Rejection:
         if not self._applier.gate.close(promise.index):
             return False
         self._promise = promise
-        self._decision = self._decision or Decision(self._log, promise.index)
+        self._decision = self._decision or Decision(self._state.opened.store, promise.index)
         return True
 
     def _lead(self) -> None:
@@ -325,14 +336,14 @@ class Rejection:
         state = self._state
         if (
             state.role is Role.LEADER
-            and not self._raft_loop.stopped
+            and not self._raft.loop.stopped
             and state.now() >= self._append_at
         ):
             self._append_at = state.now() + REPORT_S
             with suppress(NotLeader, ProposalRefused):
                 command = Command(proposal_ids.next(), expires_at_ms, body)
                 state.core.propose(encode_command(command), monotonic_ms())
-                self._raft_loop.touch()
+                self._raft.loop.touch()
 
     def _await_decision(self, promise: Promise) -> None:
         """Reopen the group once the log has the decision and the applier has left the entry."""
@@ -349,11 +360,10 @@ class Rejection:
                 return  # The disk is full, so the next tick tries again.
             self._is_decision_saved, self._stopped_at = True, state.now()
             _log_decision(state.name, promise.index, decision.reason)
-        has_stopped = self._error or state.applier_fault
-        if has_stopped or (self._applier.current or (0,))[0] != promise.index:
-            self._reopen()
+        if self._database.runner.has_ended or (self._applier.current or (0,))[0] != promise.index:
+            self._state.reopen()
         elif state.now() > self._stopped_at + INTERRUPT_S:
-            self._fail_node(
+            state.process.fail(
                 f"Group {state.name} cannot interrupt its work on entry {promise.index}, so the "
                 "raftnode ends. Start it again."
             )

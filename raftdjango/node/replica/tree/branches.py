@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftdjango.wire.tree_pb2 import Branch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
+
+    from raftdjango.wire.status import ReplicasStatus, TreeRow
 
 LISTED_MAX = 20
 """The most replicas that a branch lists."""
@@ -48,7 +50,7 @@ def add_branches(top: Branch, branches: Sequence[Branch]) -> None:
         offer(branch.branches, depth + 1, listed)
 
 
-def describe_tree(members: Sequence[Branch]) -> dict[str, Any]:
+def describe_tree(members: Sequence[Branch]) -> ReplicasStatus:
     """Return `replicas` of the status, given the branch of each member."""
     feeding = [each for each in members if each.replicas]
     return {
@@ -59,7 +61,7 @@ def describe_tree(members: Sequence[Branch]) -> dict[str, Any]:
     }
 
 
-def _rows(branches: Iterable[Branch], source: str | None, depth: int) -> Iterator[dict[str, Any]]:
+def _rows(branches: Iterable[Branch], source: str | None, depth: int) -> Iterator[TreeRow]:
     for branch in sorted(branches, key=lambda each: each.name):
         yield {
             "id": branch.name,

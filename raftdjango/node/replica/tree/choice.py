@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.node.replica.tree.branches import add_branches
 from raftdjango.node.replica.tree.places import PLACES, REPORT_S, Places, read_report
@@ -25,6 +25,8 @@ from raftdjango.wire.tree_pb2 import Answer, Report
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from random import Random
+
+    from raftdjango.wire.status import ReplicaStatus
 
 PATIENCE_S = 3.0
 """For how long a source may have a problem, per step from the member down to this replica.
@@ -217,7 +219,7 @@ class Choice:
             return "has a source that is not up to date"
         return "is behind" if self._is_behind else ""
 
-    def status(self, now: float) -> dict[str, Any]:
+    def status(self, now: float, last_failure: str = "") -> ReplicaStatus:
         """Return `replica` of the status."""
         above = self._answer if self._hears_source else Answer()
         return {
@@ -227,6 +229,7 @@ class Choice:
             "lag": self._lag if self._hears_source else None,
             "problem": self.problem,
             "replicas": sum(1 + each.replicas for each in self._places.branches(now)),
+            "last_failure": "" if above.name else last_failure,
         }
 
     @property

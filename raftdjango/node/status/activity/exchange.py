@@ -10,14 +10,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import member_name
+from raftdjango.node.context import Part
+from raftdjango.node.link.calls import GetActivity
 from raftdjango.node.status.activity.last_hour import LastHour
 from raftdjango.node.status.activity.meter import Meter
+from raftdjango.node.tasks import every
 from raftdjango.wire.peer_pb2 import Activity
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
+    from raftdjango.node.context import Handlers
     from raftdjango.node.raft.state import GroupState
+    from raftdjango.wire.status import Status
     from raftdjango.write_lock.node import Locks
 
 REPORT_S = 1.0
@@ -29,42 +32,34 @@ ASKS = 3
 """So many of the first reports ask for the past, since not all streams open at once."""
 LONGER_S = 1.0
 """A member answers a request for the past only if its own reaches back further by this much."""
-LAG_S = 5.0
-"""How often the members' lag is noted."""
+TICK_S = 0.2
 
 
-class ActivityExchange:
-    """The figures of one group, for all machines. Used only on the event loop."""
+class ActivityExchange(Part):
+    """The figures of one group, for all machines."""
 
-    def __init__(
-        self,
-        state: GroupState,
-        locks: Locks,
-        *,
-        peers: Callable[[], Iterable[str]],
-        send: Callable[[str, Activity], None],
-        status: Callable[[], dict[str, Any]],
-    ) -> None:
-        self._state = state
-        self._locks = locks
-        self._peers = peers
-        self._send = send
-        self._status = status
+    def __init__(self, state: GroupState, locks: Locks, former: ActivityExchange | None) -> None:
+        """Go on from the figures of the `former` opening, if there was one."""
+        self._state, self._locks = state, locks
         self.meter = Meter(state.now)
-        self._last_hour = LastHour(state.now)
-        self._reports: dict[str, tuple[float, Activity]] = {}
-        """The latest report of each other machine, with the time when it came."""
-        self._reported_at = self._lag_at = state.now()
+        self._last_hour: LastHour = former._last_hour if former else LastHour(state.now)
+        self._elected_term: int = former._elected_term if former else state.term
+        if former is not None:
+            self.meter.totals = former.meter.totals
+        self._reported_at = state.now()
         self._lasting: set[bytes] = set()
         self._was_locking = False
-        self._elected_term = state.term
         self._has_had_leader = False
         self._asks_left = ASKS
 
-    def continue_from(self, old: ActivityExchange) -> None:
-        """Keep the figures of the group that this one replaces."""
-        self.meter.totals, self._last_hour = old.meter.totals, old._last_hour
-        self._elected_term = old._elected_term
+    def handlers(self) -> Handlers:
+        return {Activity: self.receive, GetActivity: self._give_facts}
+
+    async def run(self) -> None:
+        await every(TICK_S, self.tick)
+
+    def status(self) -> Status:
+        return {"counts": self.meter.totals.facts()}
 
     def on_leader(self) -> None:
         """Count an election, if a leader is known in a new term."""
@@ -79,20 +74,20 @@ class ActivityExchange:
             self.meter.totals.elections += 1
 
     def tick(self) -> None:
-        """Report if that is due. The group calls this several times a second."""
+        """Report if that is due."""
         state, now = self._state, self._state.now()
         self.meter.sweep(self._locks)
         lasting = self.meter.lasting(LASTING_S)
-        if now - self._reported_at >= REPORT_S or lasting != self._lasting:
+        if now - self._reported_at >= REPORT_S - TICK_S / 2 or lasting != self._lasting:
             self._reported_at, self._lasting = now, lasting
             self._report()
         if state.leaderless_since is not None and (self._has_had_leader or state.is_read_only):
             self._last_hour.add_leaderless()
-        if now - self._lag_at >= LAG_S:
-            self._lag_at = now
-            for member in self._status()["members"]:
-                if member["lag"] is not None:
-                    self._last_hour.add_lag(member["lag"])
+
+    def note_lags(self, status: Status) -> None:
+        """Note how far the members are behind."""
+        if lags := [row["lag"] for row in status["members"] if row["lag"] is not None]:
+            self._last_hour.add_lag(max(lags))
 
     def _report(self) -> None:
         activity = self.meter.take()
@@ -102,9 +97,7 @@ class ActivityExchange:
         if activity.ByteSize() or self._was_locking:
             self._was_locking = bool(activity.locking)
             self._last_hour.add(activity)
-            for peer in self._peers():
-                if peer != self._state.node_id:
-                    self._send(peer, activity)
+            self._state.send_to_all(activity)
 
     def receive(self, sender: str, activity: Activity) -> None:
         """Add another machine's report, or take the past from it."""
@@ -112,17 +105,19 @@ class ActivityExchange:
             self._last_hour.adopt(activity.past)
             return
         self._last_hour.add(activity)
-        self._reports[member_name(sender)] = self._state.now(), activity
         if 0 < activity.wants_more_than_s < self._last_hour.seconds:
-            self._send(sender, Activity(past=self._last_hour.past()))
+            self._state.transport.send(sender, Activity(past=self._last_hour.past()))
+
+    async def _give_facts(self, call: GetActivity, caller: object) -> dict[str, Any]:
+        return self.facts()
 
     def facts(self) -> dict[str, Any]:
         """Return what `ops/activity.py` reads, ready to be encoded as JSON."""
-        state, now = self._state, self._state.now()
-        self._reports = {
-            name: each for name, each in self._reports.items() if now - each[0] < STALE_S
-        }
-        reports = {**self._reports, state.machine: (now, self.meter.locking())}
+        state = self._state
+        reports = {
+            member_name(member): (state.peers[member].age_s(Activity), activity)
+            for member, activity in state.peers.recent(Activity, STALE_S).items()
+        } | {state.machine: (0.0, self.meter.locking())}
         return self._last_hour.facts() | {
             "node": state.machine,
             "locking": [
@@ -131,9 +126,9 @@ class ActivityExchange:
                     "caller": each.caller,
                     "process": each.process,
                     "state": Activity.Locking.State.Name(each.state).lower(),
-                    "seconds": each.seconds + now - came_at,
+                    "seconds": each.seconds + age_s,
                 }
-                for name, (came_at, activity) in reports.items()
+                for name, (age_s, activity) in reports.items()
                 for each in activity.locking
                 if each.state in Activity.Locking.State.values()
             ],

@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftdjango.wire.peer_pb2 import Activity
 from raftdjango.wire.worker_pb2 import Note
@@ -16,6 +16,7 @@ from raftdjango.wire.worker_pb2 import Note
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from raftdjango.wire.status import CountsStatus, Histogram
     from raftdjango.wire.worker_pb2 import LockRequest, LockState
     from raftdjango.write_lock.node import Locks
 
@@ -62,7 +63,7 @@ class Durations:
             count=self._taken[0] - count, total_s=self.total_s - total_s, longest_s=longest_s
         )
 
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> Histogram:
         """Return the histogram as the status has it."""
         return {"bounds": BOUNDS_S, "counts": self.buckets[:], "sum": self.total_s}
 
@@ -76,7 +77,7 @@ class Totals:
     events: Counter[str] = field(default_factory=Counter)
     elections: int = 0
 
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> CountsStatus:
         """Return the counts as the status has them."""
         return {
             "commit_s": self.commits.facts(),

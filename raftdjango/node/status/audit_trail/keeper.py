@@ -12,6 +12,8 @@ from copy import copy
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import MemberRole, member_name
+from raftdjango.node.compat import GONE, says_gone
+from raftdjango.node.problems import sentence
 from raftdjango.node.status.audit_trail.files import (
     FILE,
     NOTES,
@@ -21,7 +23,6 @@ from raftdjango.node.status.audit_trail.files import (
     wall_time,
     write_events,
 )
-from raftdjango.node.status.condition import sentence
 from raftdjango.wire.peer_pb2 import AuditTrail
 from raftdjango.wire.status import MemberState
 
@@ -31,8 +32,8 @@ if TYPE_CHECKING:
 
     from raftdjango.node.status.audit_trail.files import Event
     from raftdjango.system_tables.members import MemberRow
+    from raftdjango.wire.status import EventStatus, MemberStatus, Status
 
-GONE = "stopped answering."
 BACK = "answers again."
 
 
@@ -73,7 +74,7 @@ class AuditTrailKeeper:
             for path in notes:
                 path.unlink()
 
-    def latest(self, kind: str) -> dict[str, Any] | None:
+    def latest(self, kind: str) -> EventStatus | None:
         """Return the newest event of a kind as the status has it, or None."""
         for event in self.events:
             if event.kind == kind:
@@ -97,16 +98,16 @@ class AuditTrailKeeper:
                 continue
             self.note(kind, text, node=name, key=f"{kind} {member} {row.incarnation.hex()}")
 
-    def look(self, status: Mapping[str, Any]) -> None:
+    def look(self, status: Status) -> None:
         """Record what has changed in this node's status since the last call."""
         seen, self._seen = self._seen, {}
-        for key, kind, text in (
-            ("healed", "healing", "{node} has {value}"),
-            ("differs", "difference", "{node} left service: {value}"),
+        for kind, text, value in (
+            ("healing", "has", status["healed"]),
+            ("difference", "left service:", status["differs"]),
         ):
-            self._seen[key] = value = status[key]
-            if value and value != seen.get(key):
-                self.note(kind, sentence(text.format(node=self._node, value=value)))
+            self._seen[kind] = value
+            if value and value != seen.get(kind):
+                self.note(kind, sentence(f"{self._node} {text} {value}"))
         self._seen["compared_index"] = index = status["compared_index"]
         if index and index != seen.get("compared_index"):
             text = f"The members compared their databases as of entry {index:,}."
@@ -115,7 +116,7 @@ class AuditTrailKeeper:
             for row in status["members"]:
                 self._look_at_member(row)
 
-    def _look_at_member(self, row: Mapping[str, Any]) -> None:
+    def _look_at_member(self, row: MemberStatus) -> None:
         """Record that a member has gone or come back, unless the audit trail says so already."""
         name, is_down = row["id"], row["state"] == MemberState.DOWN
         if row["wanted"] == "leaving" or row["state"] == MemberState.UNKNOWN:
@@ -123,7 +124,7 @@ class AuditTrailKeeper:
         about = (each for each in self.events if each.node == name and each.kind == "outage")
         last = next(about, None)
         at = row["since"] if is_down else wall_time()
-        if at is not None and is_down != (last is not None and last.text.endswith(GONE)):
+        if at is not None and is_down != (last is not None and says_gone(last)):
             # The event follows the last one even if that came from a clock that is ahead.
             at = max(at, last.time + 0.001) if last else at
             self.note("outage", f"{name} {GONE if is_down else BACK}", node=name, at=at)

@@ -1,0 +1,123 @@
+"""What a running member does about a database that is damaged or was deleted.
+
+It leaves service, but goes on voting and storing entries while it fetches a copy. The only member
+of a cluster has nobody to ask: it saves what it still has open, or tells the operator what to do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sqlite3
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from raftdjango.applier import open_database
+from raftdjango.applier.restoring import copy_into
+from raftdjango.client.damage_report import drop_damage_report, report_damage
+from raftdjango.client.lost_database import is_nearly_empty
+from raftdjango.node.database.aside import is_lost, set_database_aside
+from raftdjango.node.database.damage import BEING_CHECKED, DamageWatch, inode
+from raftdjango.node.errors import DatabaseDamaged
+from raftdjango.node.problems import Kind
+from raftdjango.node.tasks import offload
+from raftdjango.sql.integrity import describe, may_be_damage
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.node.database.local import LocalDatabase
+    from raftdjango.node.raft.state import GroupState
+    from raftdjango.node.raft.stuck.rejection import Rejection
+
+TAKES_A_COPY = "it takes a copy from another member"
+
+
+class Healer(DamageWatch):
+    """Watches the database of a member, and sorts damage out from the applier's other errors."""
+
+    def __init__(self, state: GroupState, database: LocalDatabase, rejection: Rejection) -> None:
+        super().__init__(state)
+        self._state, self._database, self._rejection = state, database, rejection
+        self._applier_error: BaseException | None = None
+        self._rescue: asyncio.Task[None] | None = None
+
+    async def close(self) -> None:
+        """Wait until a deleted database has been written anew."""
+        if self._rescue is not None:
+            await asyncio.wait([self._rescue])
+
+    def on_applier_fault(self, error: BaseException) -> None:
+        """Handle the error that has stopped the applier."""
+        if self._state.damage or self.notice_loss():
+            return
+        if may_be_damage(error):
+            self._applier_error = error
+            self._state.problems[Kind.DAMAGED] = f"{BEING_CHECKED} ({describe(error)})"
+            report_damage(self._state.folder)
+            self._begin_check()
+        else:
+            self._rejection.on_applier_fault(error)
+
+    def notice_loss(self) -> bool:
+        if self._rescue is not None or (path := self._lost_file()) is None:
+            return self._rescue is not None
+        why, state = f"its database file {path} was deleted or emptied", self._state
+        if not state.opened.identity.cluster_id:  # The file had no data yet.
+            state.reopen()
+        elif state.is_alone and not self._tasks.is_closed:
+            # A stop must not cancel this, since the data exists nowhere else.
+            self._rescue = asyncio.create_task(self._write_anew(why))
+        else:
+            self._on_found(why)
+        return True
+
+    def _heal(self, why: str) -> None:
+        state = self._state
+        if state.is_alone:
+            # Without the report, a restart brings back what still works.
+            drop_damage_report(state.folder)
+            state.problems[Kind.DAMAGED] = f"{why}. {DatabaseDamaged.remedy(self._path)}"
+        else:
+            state.problems[Kind.DAMAGED] = f"{why}; {TAKES_A_COPY}"
+            state.take_copy(why)
+
+    def _look(self) -> None:
+        if self._state.damage and not self._state.is_alone:  # It may have had no peer at first.
+            self._heal(self._state.damage)
+        super()._look()
+
+    def _on_sound(self) -> None:
+        super()._on_sound()
+        error, self._applier_error = self._applier_error, None
+        if error is not None:
+            self._state.problems[Kind.DAMAGED] = ""
+            self._rejection.on_applier_fault(error)
+
+    def _lost_file(self) -> Path | None:
+        path = self._path
+        if is_lost(path) or inode(path) != self._files[path]:
+            # If a person has put another database there, that person decides: see `file_check.py`.
+            return path if is_nearly_empty(path) else None
+        return next((each for each, was in self._files.items() if inode(each) != was), None)
+
+    async def _write_anew(self, why: str) -> None:
+        """Save the only node's database from the deleted files, which the applier has open."""
+        state = self._state
+        remedy = "it writes the file anew from the one that it still has open"
+        state.problems[Kind.DAMAGED] = f"{why}; {remedy}"
+        self._database.runner.stop()
+        try:
+            await offload(self._copy_open_database)
+        except (sqlite3.Error, OSError) as error:
+            self._on_found(f"{why}, and could not be written anew ({error})")
+        else:
+            report_damage(state.folder)  # An emptied file reads as zeros.
+            state.reopen()
+
+    def _copy_open_database(self) -> None:
+        self._database.runner.join(None)
+        self._database.applier.finish_checkpoint()
+        set_database_aside(self._path)
+        with closing(open_database(self._path)) as new:
+            copy_into(new, self._database.connection, math.inf)

@@ -1,0 +1,148 @@
+"""How a member judges a comparison: the majority of the members is right.
+
+A member that differs leaves service: it accepts no writes and gives no copies until it has installed
+another member's. With `AUTO_RESYNC` it fetches that copy by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from typing import TYPE_CHECKING
+
+from raftcore.types import Role
+from raftdjango.entries import RESTORE_LEVEL, Compare
+from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
+from raftdjango.node.database.divergence_marker import COPIES_MAX, DivergenceMarker
+from raftdjango.node.link.calls import Declined, Resync
+from raftdjango.node.link.remote import TIMEOUT_S
+from raftdjango.node.problems import Kind
+from raftdjango.node.tasks import every
+
+if TYPE_CHECKING:
+    from raftdjango.node.context import Handlers
+    from raftdjango.node.database.comparing import Digests
+    from raftdjango.node.database.damage import DamageWatch
+    from raftdjango.node.database.local import LocalDatabase
+    from raftdjango.node.link.calls import GetDigests
+    from raftdjango.node.raft.proposals.pending import Proposals
+    from raftdjango.node.raft.state import GroupState
+
+logger = logging.getLogger("raftdjango.node")
+
+BY_HAND = "have it take another's copy: manage.py raftctl resync"
+HOUR_MS = 3_600_000
+
+
+class MemberComparer(Comparer):
+    """Compares a member's database with those of all other members."""
+
+    def __init__(
+        self, state: GroupState, database: LocalDatabase, watch: DamageWatch, proposals: Proposals
+    ) -> None:
+        super().__init__(state, database, watch)
+        self._state, self._proposals = state, proposals
+        self._period = self._period_at(database.applier.state.time_ms)
+        if self._marker.differs:
+            self._leave_service()
+
+    def handlers(self) -> Handlers:
+        return {**super().handlers(), Resync: self._on_resync}
+
+    async def run(self) -> None:
+        await asyncio.gather(super().run(), every(1.0, self._propose_if_due))
+
+    def propose(self) -> bool:
+        if is_possible := self._state.level >= RESTORE_LEVEL:
+            self._proposals.submit_own(Compare())
+        return is_possible
+
+    async def give_digests(self, call: GetDigests, caller: object) -> Digests | None:
+        if self._state.roster.is_left_out:
+            raise Declined("it waits to be let into the cluster")
+        return await super().give_digests(call, caller)
+
+    def resync(self, why: str = "it takes a copy of another node's database") -> None:
+        """Take another member's copy. The group is not ready until that is installed."""
+        self._state.problems[Kind.RESYNCING] = why
+        self._state.take_copy(why)
+
+    async def _on_resync(self, call: Resync, caller: object) -> None:
+        if not self._state.cluster_id:
+            # The node gets a copy when it is let in, and must not wait for a second one.
+            raise Declined("it is in no cluster yet")
+        if self._state.is_alone:
+            raise Declined("there is no other member to take a copy from")
+        self.resync()
+
+    async def _judge(self, index: int, mine: Digests) -> list[str] | None:
+        state, theirs = self._state, []
+        if state.is_alone:
+            return []  # The only node of a cluster is right by definition.
+        others = sorted(state.roster.members.keys() - {state.machine})
+        for name, urls in [(name, state.roster.addresses(name)) for name in others]:
+            try:
+                with state.transport.caller().at(name, urls, TIMEOUT_S) as member:
+                    theirs.append(await digests_at(member, index))
+            except OSError as error:
+                logger.info("%s does not take part in a comparison: %s", name, error)
+        odd = diverging_tables(mine, theirs, suspect=self._marker.is_suspect)
+        if not odd and (unsure := diverging_tables(mine, theirs, suspect=True)):
+            logger.critical(
+                "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells "
+                "which is right. On a machine whose database is wrong: manage.py raftctl resync.",
+                state.name,
+                index,
+                ", ".join(unsure),
+            )
+            return None
+        return odd if theirs else None
+
+    def _on_different(self, tables: str) -> None:
+        marker, copied_at = self._marker, self._marker.copied_at
+        if marker.has_lost_commits:
+            self._watch.on_damage(f"it has lost commits, and differs in {tables}")
+            return
+        if self._state.settings.auto_resync and not marker.differs:
+            # Count one copy, however often this node restarts before it is installed.
+            copied_at = (*marker.recent_copies(now_ms := self._state.cluster_time_ms()), now_ms)
+        # The database is now known to differ, so it is no longer merely suspect.
+        differs = f"its database differs from the other nodes' in {tables}"
+        self._save_marker(DivergenceMarker(differs=differs, copied_at=copied_at))
+        self._leave_service()
+
+    def _on_equal(self, index: int) -> None:
+        if self._marker.differs:  # A restore has made the databases equal again.
+            self._state.reopen()
+        super()._on_equal(index)
+
+    def _leave_service(self) -> None:
+        state, marker = self._state, self._marker
+        if not state.settings.auto_resync:
+            why = f"{marker.differs}; {BY_HAND} {state.machine}"
+        elif len(marker.recent_copies(state.cluster_time_ms())) > COPIES_MAX:
+            why = (
+                f"{marker.differs}, again after {COPIES_MAX} copies of another's within a day: "
+                f"find the program that writes to it, or replace the disk; then {BY_HAND} "
+                f"{state.machine}"
+            )
+        else:
+            self.resync(why := f"{marker.differs}; it takes another's copy")
+        state.problems[Kind.DIFFERS] = why
+
+    def _propose_if_due(self) -> None:
+        """Followers track the schedule too, so that a new leader does not repeat a comparison."""
+        state = self._state
+        before, self._period = self._period, self._period_at(state.cluster_time_ms())
+        if self._period > before and state.role is Role.LEADER and not state.is_alone:
+            self.propose()
+
+    def _period_at(self, cluster_time_ms: int) -> int:
+        """Return the number of the scheduled interval that contains this time.
+
+        Each group's intervals have their own offset, so that groups do not all compare at once.
+        """
+        every_ms = int(self._context.settings.verify_hours * HOUR_MS)
+        shift_ms = zlib.crc32(self._context.name.encode()) % max(every_ms, 1)
+        return (cluster_time_ms + shift_ms) // every_ms if every_ms else 0

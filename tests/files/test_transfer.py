@@ -1,0 +1,65 @@
+"""A file that arrives in chunks is complete only when it is durable and has its digest."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+from unittest import mock
+
+import pytest
+
+from raftdjango.files import transfer
+from raftdjango.files.transfer import DamagedOnItsWay, IncomingFile, digest_of
+
+DATA = b"0123456789"
+DIGEST = hashlib.sha256(DATA).digest()
+
+
+@pytest.fixture
+def file(tmp_path):
+    (path := tmp_path / "incoming").write_bytes(b"what an earlier attempt has left")
+    return IncomingFile(path, len(DATA), DIGEST)
+
+
+def test_the_digest_is_sha_256_as_in_0_3_and_progress_counts_bytes(tmp_path, monkeypatch):
+    monkeypatch.setattr(transfer, "CHUNK_BYTES", 4)
+    (path := tmp_path / "file").write_bytes(DATA)
+    reports = []
+    assert digest_of(path, lambda *report: reports.append(report)) == DIGEST
+    assert reports == [(4, 10), (8, 10), (10, 10)]
+
+
+def test_the_chunks_replace_what_was_there(file):
+    file.add(DATA[:9])
+    assert (file.received, file.is_complete) == (9, False)
+    file.add(DATA[9:])
+    assert file.is_complete
+    assert file.path.read_bytes() == DATA
+
+
+@pytest.mark.parametrize("last", [b"X", b"9 and more"])
+def test_a_file_with_another_digest_is_not_complete(file, last):
+    file.add(DATA[:9])
+    with pytest.raises(DamagedOnItsWay):
+        file.add(last)
+    assert not file.is_complete
+
+
+def test_it_is_synced_on_the_way_and_at_its_end(file, monkeypatch):
+    sizes = []
+    monkeypatch.setattr(transfer, "SYNC_BYTES", 4)
+    with mock.patch.object(os, "fsync", lambda opened: sizes.append(os.fstat(opened).st_size)):
+        for byte in DATA:
+            file.add(bytes([byte]))
+    assert sizes == [4, 8, 10]
+
+
+def test_a_chunk_that_could_not_be_stored_does_not_count_and_may_come_again(file):
+    file.add(DATA[:4])
+    with mock.patch.object(os, "fsync", side_effect=OSError(errno.ENOSPC, "No space left")):
+        with pytest.raises(OSError, match="No space left"):
+            file.add(DATA[4:])
+    assert (file.received, file.is_complete) == (4, False)
+    file.add(DATA[4:])
+    assert (file.is_complete, file.path.read_bytes()) == (True, DATA)

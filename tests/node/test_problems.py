@@ -1,0 +1,94 @@
+"""Which of a node's problems is reported, and what each keeps the node from doing."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.node.problems import Blocks, Kind, Problem, Problems, sentence
+
+
+def having(*kinds: Kind) -> Problems:
+    problems = Problems()
+    for kind in kinds:
+        problems[kind] = kind.name
+    return problems
+
+
+def test_no_kind_is_an_alias_of_another():
+    assert [kind.name for kind in Kind] == list(Kind.__members__)
+
+
+def test_the_gravest_problem_is_reported_whichever_came_first():
+    gravest_first = [Kind.DISK_FULL, Kind.DAMAGED, Kind.DIFFERS, Kind.NO_LEADER, Kind.BEHIND]
+    problems = having(*reversed(gravest_first))
+    for kind in gravest_first:
+        assert problems.first(Blocks.READINESS) == Problem(kind, kind.name)
+        problems[kind] = ""
+    assert problems.first(Blocks.READINESS) is None
+    assert problems.blocking(Blocks.READINESS) == ""
+
+
+def test_a_graver_problem_hides_only_what_it_blocks_itself():
+    problems = having(Kind.DISK_FULL, Kind.SUSPECT)
+    assert problems.blocking(Blocks.COPIES) == "SUSPECT"
+    assert problems.blocking(Blocks.COPIES | Blocks.APPLYING) == "DISK_FULL"
+
+
+@pytest.mark.parametrize(
+    "kind", [Kind.DAMAGED, Kind.MAY_BE_DAMAGED, Kind.DIFFERS, Kind.RESYNCING, Kind.CANNOT_FOLLOW]
+)
+def test_rows_that_may_be_wrong_reach_nobody(kind):
+    for use in (Blocks.READINESS, Blocks.READS, Blocks.COPIES, Blocks.ARCHIVE, Blocks.FEEDING):
+        assert having(kind).blocking(use)
+
+
+@pytest.mark.parametrize(
+    ("kind", "blocked"),
+    [
+        (Kind.NO_LEADER, "READINESS"),
+        (Kind.BEHIND, "READINESS"),
+        (Kind.SUSPECT, "COPIES ARCHIVE"),
+        (Kind.YIELDS, "READINESS READS WRITES ARCHIVE"),
+        # All nodes may have these at once, and the site then still has to serve pages.
+        (Kind.DISK_FULL, "READINESS SERVICE APPLYING FEEDING"),
+        (Kind.STOPPED_APPLYING, "READINESS SERVICE APPLYING FEEDING"),
+        (Kind.DISK_LOW, ""),
+    ],
+)
+def test_a_problem_blocks_no_more_than_it_must(kind, blocked):
+    assert [use.name for use in Blocks if having(kind).blocking(use)] == blocked.split()
+
+
+def test_warnings_are_the_problems_that_block_nothing():
+    problems = having(Kind.UNREACHED, Kind.BEHIND, Kind.SUSPECT, Kind.DISK_LOW)
+    assert [each.kind for each in problems.warnings()] == [Kind.DISK_LOW, Kind.UNREACHED]
+
+
+def test_a_watch_is_asked_each_time_and_takes_its_place_in_the_order():
+    problems, texts = having(Kind.BEHIND), ["no leader"]
+    problems.watch(Kind.NO_LEADER, lambda: texts[-1])
+    assert problems[Kind.NO_LEADER] == problems.blocking(Blocks.READINESS) == "no leader"
+    texts.append("")
+    assert (problems[Kind.NO_LEADER], problems.blocking(Blocks.READINESS)) == ("", "BEHIND")
+
+
+def test_a_thread_that_asks_about_copies_runs_no_watch_of_the_write_path():
+    problems = Problems()
+    for kind in (Kind.NO_LEADER, Kind.BEHIND, Kind.DISK_HANGS, Kind.STUCK_ENTRY):
+        problems.watch(kind, lambda: pytest.fail("only the event loop may ask this"))
+    assert problems.blocking(Blocks.COPIES | Blocks.ARCHIVE) == ""
+
+
+def test_a_node_leaves_service_once_for_each_new_reason():
+    problems, left = Problems(), []
+    problems.on_leaving_service = lambda problem: left.append(
+        (problem, problems.blocking(Blocks.SERVICE))
+    )
+    problems[Kind.BEHIND] = "behind"
+    for text in ("", "checked", "checked", "damaged", "", ""):
+        problems[Kind.DAMAGED] = text
+    assert left == [(Problem(Kind.DAMAGED, text), text) for text in ("checked", "damaged")]
+
+
+def test_a_sentence_ends_with_one_full_stop():
+    assert sentence("It is full") == sentence(OSError("It is full.")) == "It is full."

@@ -25,14 +25,14 @@ class Tasks:
     """Tasks that end together. The event loop itself keeps only weak references to tasks."""
 
     def __init__(self) -> None:
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # Ordered, so a simulation repeats.
         self.is_closed = False
         """Threads look at this, to give up work whose result nobody awaits any more."""
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine until it ends or until `close`. The event loop logs its error."""
         task = asyncio.ensure_future(work)
-        self._tasks.add(task)
+        self._tasks[task] = None
         task.add_done_callback(self._on_done)
         if self.is_closed:
             task.cancel()
@@ -52,7 +52,7 @@ class Tasks:
             await asyncio.wait(self._tasks)
 
     def _on_done(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
+        del self._tasks[task]
         if not task.cancelled():
             task.result()
 

@@ -193,8 +193,9 @@ class Loop(asyncio.AbstractEventLoop):
                 next(iter(self.threads)).kill()
         for task in self._tasks:
             task._log_destroy_pending = False
-            with suppress(Exception, PowerOff):
-                task.get_coro().close()
+            while task.get_coro().cr_frame:  # It may await again, in a `finally`.
+                with suppress(Exception, PowerOff, asyncio.CancelledError):
+                    task.get_coro().throw(PowerOff())
         self._tasks.clear()
         self._timers.clear()
         self.ready.clear()

@@ -205,6 +205,8 @@ def test_status_is_json_over_the_channel(cluster):
 def test_an_expired_proposal_was_not_written(cluster):
     client = cluster.client("n1")
     proposal = command(Barrier(), client=client, expires_in_ms=0)
-    wait_until(lambda: client.cluster_time_ms() > decode_command(proposal[1]).expires_at_ms, "it")
+    # The leader stamps the entry, and its clock may be slower than that of n1.
+    leader, deadline = cluster.client(cluster.leader()), decode_command(proposal[1]).expires_at_ms
+    wait_until(lambda: leader.cluster_time_ms() > deadline + 10, "the deadline")
     with pytest.raises(ClusterUnavailable, match="after its deadline"):
         client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)

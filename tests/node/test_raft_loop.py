@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from raftcore.effects import Apply, Persist, ReadReady, RoleChanged, Send
+from raftcore.effects import Apply, Persist, ReadReady, RoleChanged, Send, SendSnapshot
 from raftcore.errors import InvariantViolation
 from raftcore.types import Entry, EntryKind, Role
 from raftdjango.node.raft import group_commit
@@ -44,6 +44,9 @@ class Core:
 
     def applied(self, index):
         self.heard.append(("applied", index))
+
+    def snapshot_sent(self, to, message, now_ms, *, ok):
+        self.heard.append((to, message, ok))
 
     def read_index(self, now_ms):
         return 1
@@ -197,6 +200,15 @@ async def test_a_change_of_role_is_told(driver):
     change = RoleChanged(Role.LEADER, 2, "me")
     await driver.turn(change)
     assert driver.roles == [change]
+
+
+@on_loop
+async def test_a_member_that_lacks_entries_is_tried_again_only_on_request_and_once(driver):
+    await driver.turn(SendSnapshot("b", "snapshot", 0))
+    assert driver.core.heard == driver.sent == []
+    driver.raft_loop.retry_lacking()
+    driver.raft_loop.retry_lacking()
+    assert driver.core.heard == [("b", "snapshot", True)]
 
 
 @on_loop

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from django.db import connection
+from django.test import override_settings
 
 from tests.oracle import schema
 from tests.oracle.contents import UNTOLD, contents, differences
@@ -86,7 +87,9 @@ class Stock:
     def run(self, record: Record) -> list[str]:
         sequences = self.database.execute("SELECT seq, name FROM sqlite_sequence").fetchall()
         program = Program(record, self._round, keys_given=not self._own_keys)
-        program.run()
+        # With DEBUG, Django binds a failed statement's values again, which may raise another error.
+        with override_settings(DEBUG=record.conditions.endswith("DEBUG=True")):
+            program.run()
         if program.answers[0].startswith("migrate"):
             # Stock Django reuses deleted keys after it has rebuilt a table; the cluster does not.
             self.database.executemany(

@@ -17,6 +17,7 @@ from rest_framework.authentication import (
 from rest_framework.exceptions import AuthenticationFailed, Throttled
 
 from raftdjango.api.errors import RequestRefused, unknown_group
+from raftdjango.node.errors import MustJoin
 from raftdjango.node.link.http.server import REQUEST_KEY
 from raftdjango.node.link.signing import SCHEME, SignatureRefused
 
@@ -66,6 +67,9 @@ def find_served(request: HttpRequest, name: str) -> Group | Replica:
     if (found := groups.get(name)) is None:
         raise unknown_group(name, list(groups))
     if (served := found.served) is None:
+        if isinstance(found.context.need, MustJoin):
+            detail = "It is joining a cluster."
+            raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "starting", detail)
         # Only what is wrong: what it waits for would quote this answer of other damaged nodes.
         detail = f"It is being healed, since {found.why_closed}."
         raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import Settings
@@ -38,6 +39,7 @@ class Group:
     leader: str | None = None
     applied_index: int = 0
     why_closed: str = ""
+    context = SimpleNamespace(need=None)
 
     @property
     def served(self) -> Group | None:

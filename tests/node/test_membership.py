@@ -14,6 +14,7 @@ from raftdjango.entries import LEVEL, ChangeMember, MemberRole
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.calls import Resync
+from raftdjango.node.link.client import CallFailed
 from tests.harness import damage
 from tests.node.members import (
     ask,
@@ -135,6 +136,14 @@ def test_a_join_that_was_interrupted_goes_on():
         machine.joins, machine.before_io = False, lambda path: None
         cluster.start("n3")
         await_voters(cluster, "n1", "n2", "n3")
+
+
+def test_a_machine_that_joins_says_so_to_those_who_call_it(cluster):
+    cluster.add("n4", joins=True)
+    cluster.network.cut |= {("n4", name) for name in cluster.names}
+    cluster.start("n4")
+    with pytest.raises(CallFailed, match="It is joining a cluster"):
+        ask(cluster, "n4", Resync())
 
 
 def test_a_database_file_is_not_joined_over():

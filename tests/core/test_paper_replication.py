@@ -199,7 +199,9 @@ def test_thousands_of_differing_entries_cost_two_probes():
     while not (answers := follower.take(AppendEntriesResponse)) or not answers[-1].success:
         for answer in answers:
             node.receive(answer)
-        for message in node.take(AppendEntries, "b"):
+        messages = node.take(AppendEntries, "b")
+        assert messages, "the leader has stopped probing"
+        for message in messages:
             probes += 1
             follower.receive(message)
     assert probes == 2

@@ -109,8 +109,8 @@ def failing_tests(
             shutil.copytree(ROOT / "tests" / suite, folder / "tests" / suite, ignore=_CACHES)
         for file in ("__init__.py", "conftest.py", "flushing.py", "needs.py"):
             shutil.copy(ROOT / "tests" / file, folder / "tests" / file)
-        # None of the project's own settings, among them Django's.
-        (folder / "pytest.ini").write_text("[pytest]\n")
+        # None of the project's own settings, among them Django's. A mistake may make a test hang.
+        (folder / "pytest.ini").write_text("[pytest]\ntimeout = 180\n")
         done = subprocess.run(
             [
                 *(sys.executable, "-c", _TESTING, str(folder), "-q", "--tb=no", "-rfE"),

@@ -165,9 +165,10 @@ class TestFence(TransactionTestCase):
             mock.patch.object(migration_lease, "RENEW_S", 0.001),
             migration_lease.migration_lock(connection.replication, on_wait=pytest.fail) as mine,
         ):
-            with self.assertLogs("raftdjango.migrations", "ERROR"):
+            with self.assertLogs("raftdjango.migrations", "ERROR") as logs:
                 elsewhere(self.have_the_lock_for_a_while)
-                wait_until(lambda: mine.lost, "the loss noticed")
+                wait_until(lambda: logs.records, "the loss to be logged")
+            assert mine.lost
             assert raw("SELECT * FROM raftdjango_lock WHERE name != 'level'") == []
             with pytest.raises(MigrationLockLost, match="another migrate"):
                 mine.renew()

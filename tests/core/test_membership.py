@@ -313,7 +313,9 @@ def test_changes_under_lost_messages_keep_one_history(seed):
     ]
     cluster.lose = lambda sender, send: rng.random() < 0.1
     for wish in wishes:
+        end_ms = cluster.now_ms + 100 * ELECTION_MS
         while not _has(cluster, wish):
+            assert cluster.now_ms < end_ms, f"{wish} never came true"
             cluster.run_for(ELECTION_MS)
     applied = [[(e.index, e.term) for e in node.applied] for node in cluster.members.values()]
     longest = max(applied, key=len)

@@ -129,8 +129,7 @@ TESTED = (
         "    return min(_majority_value(map(value_of, half)) for half in halves(membership))",
         "    ordered = sorted(map(value_of, membership.members), reverse=True)\n"
         "    return ordered[len(membership.voters) // 2]",
-        "core/test_paper_commitment.py",
-        "core/test_thesis.py",
+        "core/test_quorum.py",
     ),
     tested(
         58,

@@ -58,7 +58,7 @@ class Kind(Enum):
         _HALTED | Blocks.SERVICE,
         "Mend the cause and restart its raftnode, or resync {node}.",
     )
-    LACKS_RESTORED_FILE = _HALTED, "It takes a copy by itself, once another member runs."
+    LACKS_RESTORED_FILE = _HALTED, "It takes a copy from a member that has applied the restore."
     EVICTED = _OUTSIDE, ""
     YIELDS = _OUTSIDE | Blocks.WRITES | Blocks.ARCHIVE, ""
     ASKS_FOR_OTHER_CLUSTERS = _WAITS, _READ_THE_LOG

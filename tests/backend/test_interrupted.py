@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -55,6 +55,24 @@ class TestTakenAway(TransactionTestCase):
 
     def test_a_block_survives_an_interrupted_read(self) -> None:
         assert self.goes_on("count", lambda: Account.objects.count()) == 1
+
+    def test_a_block_that_wrote_to_a_full_text_index_survives_an_interrupted_read(self) -> None:
+        raw("CREATE VIRTUAL TABLE found USING fts5 (name)")
+        self.addCleanup(raw, "DROP TABLE found")
+
+        def index_and_count() -> int:
+            raw("INSERT INTO found VALUES ('ada')")
+            return Account.objects.count()
+
+        assert self.goes_on("COUNT", index_and_count) == 1
+        assert raw("SELECT name FROM found WHERE found MATCH 'ada'") == [("ada",)]
+
+    def test_a_block_with_a_half_read_query_survives_an_interrupted_read(self) -> None:
+        def count_beside_it() -> int:
+            with closing(connection.connection.execute("VALUES (1), (2), (3)")):
+                return Account.objects.count()
+
+        assert self.goes_on("COUNT", count_beside_it) == 1
 
     def test_statement_that_is_logged(self) -> None:
         with CaptureQueriesContext(connection) as queries:

@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 from types import FrameType
 from typing import Any
+from unittest import mock
 
 from django.db import OperationalError, connection
 
@@ -45,7 +46,9 @@ class Faults:
         self._is_on = True
         sys.settrace(self._trace if self._left else None)
         try:
-            yield
+            # These statements are short, so SQLite would hardly ever be asked to abort one.
+            with mock.patch("raftdjango.backends.sqlite3.connection.STEPS_BETWEEN_CHECKS", 1):
+                yield
         finally:
             sys.settrace(None)
             for thread in self._threads:

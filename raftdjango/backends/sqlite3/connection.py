@@ -34,6 +34,8 @@ _ISOLATION_LEVEL: Any = vars(sqlite3.Connection)["isolation_level"]
 _LEGACY_TRANSACTION_CONTROL = -1
 _HARMLESS_SETTINGS = frozenset({1007, 1013, 1014})
 """SQLITE_DBCONFIG_ENABLE_QPSG, DQS_DML and DQS_DDL, which Python 3.11 has no names for."""
+STEPS_BETWEEN_CHECKS = 100_000
+"""SQLite's steps between two checks of `abort_if`: a few milliseconds, since each needs the GIL."""
 
 _ONLY_HERE = (
     "is the project's own, and raftnodes do not have it. Use it in queries, and store what it gives "
@@ -55,6 +57,8 @@ class LockedConnection(sqlite3.Connection):
         self._extensible = False
         self._has_own_settings = False
         self._guard: Guard | None = None
+        self._progress: tuple[Callable[[], Any], int] | None = None
+        self._is_aborting: Callable[[], Any] | None = None
         self._plain = 0
         self._row_factory: Any = None
         self._text_factory: Any = str
@@ -210,10 +214,25 @@ class LockedConnection(sqlite3.Connection):
         with self.lock:
             super().set_trace_callback(*args)
 
-    def set_progress_handler(self, *args: Any, **kwargs: Any) -> None:
+    def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
+        """Set the project's handler. SQLite has room for one, which `abort_if` shares."""
         self._has_own_settings = True
+        self._progress = (progress_handler, n) if progress_handler and n > 0 else None
+        self.abort_if(self._is_aborting)
+
+    def abort_if(self, is_aborting: Callable[[], Any] | None) -> None:
+        """Have SQLite abort a long statement as soon as this function returns something true.
+
+        `interrupt()` would also abort all later statements, even a ROLLBACK, for as long as a query
+        is half-read or a blob is open. FTS5 keeps one open until its transaction ends.
+        """
         with self.lock:
-            super().set_progress_handler(*args, **kwargs)
+            self._is_aborting = is_aborting
+            handler, steps = self._progress or (is_aborting, STEPS_BETWEEN_CHECKS)
+            if handler and is_aborting and handler is not is_aborting:
+                super().set_progress_handler(lambda: handler() or is_aborting(), steps)
+            else:
+                super().set_progress_handler(handler, steps)
 
     def commit(self) -> None:
         with self.lock:

@@ -68,7 +68,9 @@ class LocalTransaction:
         self.state = LocalState.IDLE
         self.is_migrating = False
         self._interrupting = threading.Lock()
-        self._is_running = self._was_interrupted = False
+        self._is_running = False
+        self._interrupts: list[None] = []
+        """Not empty once the running statement is to be aborted."""
 
     def _busy_timeout_ms(self) -> int:
         return int(self.connection.rows("PRAGMA busy_timeout")[0][0])
@@ -142,6 +144,8 @@ class LocalTransaction:
         finally:
             self._set(f"busy_timeout = {usual_ms}")
         self.state, self.guard.transaction_open = LocalState.WRITING, True
+        # In a function of Python's, signal handlers would run, and the driver would drop their errors.
+        connection.abort_if(self._interrupts.__len__)
         self.guard.compiled_uncaptured_write |= not capture.foreign_keys_enabled()
         capture.allow_changes()
         return True
@@ -149,9 +153,10 @@ class LocalTransaction:
     def close(self) -> None:
         """Roll back. Writes are forbidden first, so that none can slip in after the rollback."""
         with self.connection.lock:
+            self.connection.abort_if(None)
+            self._interrupts.clear()
             self.capture.forbid_changes()
             self.state, self.guard.transaction_open = LocalState.IDLE, False
-            self._was_interrupted = False
             if self.connection.in_transaction:
                 with self.guard.unlocked():
                     self.connection.rollback()
@@ -190,8 +195,7 @@ class LocalTransaction:
         """From another thread, break off a running statement that keeps the applier waiting."""
         with self._interrupting:
             if self._is_running and self.state is LocalState.WRITING:
-                self._was_interrupted = True
-                self.connection.interrupt()
+                self._interrupts.append(None)
 
     @contextmanager
     def trial(self) -> Iterator[None]:
@@ -224,7 +228,7 @@ class LocalTransaction:
             self._is_running = True
             execute()
         except sqlite3.Error as error:
-            if self._was_interrupted:
+            if self._interrupts:
                 raise Interrupted from error
             if guard.refusal is not None:
                 raise guard.refusal from error
@@ -239,5 +243,5 @@ class LocalTransaction:
         finally:
             self._is_running = False
             with self._interrupting:  # No interrupt may hit the backend's next statement.
-                pass
+                self._interrupts.clear()
         return None

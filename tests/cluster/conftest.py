@@ -92,10 +92,13 @@ def case() -> str:
 
 
 @pytest.fixture
-def traffic(site: Site, case: str) -> Iterator[None]:
-    """A process on the leader's machine creates ten rows a second, and none of them fails."""
-    stop = site.folder / f"{case} stops"
-    writer = site.worker(2, number=-1).begin("traffic", str(stop), f"{case} traffic")
+def traffic(request: pytest.FixtureRequest, site: Site, case: str) -> Iterator[None]:
+    """A process on the leader's machine creates ten rows a second, and none of them fails.
+
+    The fixture's parameter, if it has one, is that process's `OPTIONS`.
+    """
+    stop, options = site.folder / f"{case} stops", getattr(request, "param", {})
+    writer = site.worker(2, number=-1, **options).begin("traffic", str(stop), f"{case} traffic")
     wait_until(lambda: site.worker(0).call("items", f"{case} traffic"), "the first row of traffic")
     yield
     stop.touch()

@@ -11,7 +11,7 @@ import json
 
 import pytest
 
-from tests.cluster.sites import ROUNDS, THREE, Site
+from tests.cluster.sites import NEVER_S, ROUNDS, THREE, Site
 from tests.harness import STEADY
 
 SETTINGS = STEADY
@@ -30,6 +30,8 @@ def test_clearsessions_removes_many_in_one_go(site: Site, case: str) -> None:
     assert worker.call("count_sessions") == 0
 
 
+# `loaddata` never yields. A writer with the default timeout would assert that it ends in 35 s.
+@pytest.mark.parametrize("traffic", [{"timeout": NEVER_S}], indirect=True, ids=["patient"])
 @pytest.mark.parametrize(("rows", "tags_each"), [(100, 30), (1_500, 1)])
 def test_loaddata_loads_a_fixture(site: Site, case: str, rows: int, tags_each: int) -> None:
     worker = site.worker(0)

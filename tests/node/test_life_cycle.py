@@ -98,7 +98,7 @@ def crash_at(cluster, name, harm, step):
 def test_a_crash_at_any_step_loses_nothing(name, harm):
     with formed(3) as cluster:
         if name == "r1":
-            add_chain(cluster, "n1", "r1")
+            add_chain(cluster, cluster.followers()[0], "r1")  # It would leave the leader.
         for step in itertools.count():
             write(cluster, cluster.client(name), step)
             has_crashed = crash_at(cluster, name, harm, step)

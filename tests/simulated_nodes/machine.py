@@ -101,6 +101,8 @@ class Machine:
         """
         self.process: Process | None = None
         self.node: RaftNode | ReplicaNode | None = None
+        self._ended_nodes: list[RaftNode | ReplicaNode | None] = []
+        """The garbage collector would warn of their open files. The cluster closes those at its end."""
         self.has_started = False
         """Whether its latest raftnode has opened its files and begun to serve."""
         self.is_announced = False
@@ -257,6 +259,7 @@ class Machine:
 
     def _release(self) -> None:
         """Free the threads, connections and file locks of a process that has ended."""
+        self._ended_nodes.append(self.node)
         self.process.end()
         for descriptor in descriptors_in(self.settings.data_dir):
             # The number stays taken, since the process' objects may yet close it.

@@ -35,7 +35,7 @@ _LEGACY_TRANSACTION_CONTROL = -1
 _HARMLESS_SETTINGS = frozenset({1007, 1013, 1014})
 """SQLITE_DBCONFIG_ENABLE_QPSG, DQS_DML and DQS_DDL, which Python 3.11 has no names for."""
 STEPS_BETWEEN_CHECKS = 100_000
-"""SQLite's steps between two checks of `abort_if`: a few milliseconds, since each needs the GIL."""
+"""How many steps SQLite runs between two checks of `abort_if`. Each check waits for the GIL."""
 
 _ONLY_HERE = (
     "is the project's own, and raftnodes do not have it. Use it in queries, and store what it gives "
@@ -215,7 +215,7 @@ class LockedConnection(sqlite3.Connection):
             super().set_trace_callback(*args)
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
-        """Set the project's handler. SQLite has room for one, which `abort_if` shares."""
+        """Set the project's handler. SQLite allows one, so `abort_if` then checks at its interval."""
         self._has_own_settings = True
         self._progress = (progress_handler, n) if progress_handler and n > 0 else None
         self.abort_if(self._is_aborting)

@@ -144,7 +144,8 @@ class LocalTransaction:
         finally:
             self._set(f"busy_timeout = {usual_ms}")
         self.state, self.guard.transaction_open = LocalState.WRITING, True
-        # In a function of Python's, signal handlers would run, and the driver would drop their errors.
+        # The callback is a built-in method on purpose. Python code would run pending signal handlers,
+        # and `sqlite3` drops any exception of a callback, even a KeyboardInterrupt.
         connection.abort_if(self._interrupts.__len__)
         self.guard.compiled_uncaptured_write |= not capture.foreign_keys_enabled()
         capture.allow_changes()

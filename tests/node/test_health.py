@@ -10,6 +10,8 @@ import pytest
 
 from raftdjango.applier import EnvironmentFault
 from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
+from raftdjango.wire.peer_pb2 import MemberFacts
+from tests.node.members import formed
 from tests.node.nodes import GROUP, member, write
 from tests.simulated_nodes.clockwork import Event
 from tests.waiting import wait_until
@@ -137,3 +139,15 @@ def test_a_note_reaches_all_members_and_outlasts_a_restart_of_all(cluster):
     (cluster.settings("n1").group_dir(GROUP) / "audit_trail").write_bytes(b"\xff damaged")
     cluster.start("n1", "n3")
     assert wait_until(lambda: cluster.status("n1")["last_backup"], "the backup")["node"] == "n2"
+
+
+def test_a_dead_member_stays_down_when_the_leader_s_news_of_it_come_late():
+    with formed(3, election_timeout_ms=5000) as cluster:
+        leader, dead, watching = roles(cluster)
+        cluster.kill(dead)
+        wait_until(lambda: member(cluster.status(watching), dead)["state"] == "down", "its loss")
+        late = MemberFacts(term=cluster.status(leader)["term"])
+        late.members.add(id=dead, last_contact_ms=1)
+        cluster.network.send(leader, watching, late)
+        cluster.pass_time(0.01)
+        assert member(cluster.status(watching), dead)["state"] == "down"

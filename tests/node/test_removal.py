@@ -24,7 +24,7 @@ from tests.node.members import (
     voters,
     wipe,
 )
-from tests.node.nodes import GROUP
+from tests.node.nodes import GROUP, write
 from tests.node.notes import await_reason
 from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until
@@ -114,3 +114,13 @@ def test_a_node_does_not_end_when_a_peer_refuses_it_before_there_is_a_cluster():
         await_log(cluster.start("n2"), "n1", "'n2' has another DATA_DIR")
         cluster.pass_time(5)
         assert cluster["n2"].is_up
+
+
+def test_a_member_that_has_died_just_now_does_not_count_for_the_majority_that_remains():
+    with formed(3, election_timeout_ms=5000) as cluster:
+        transfer(cluster, "n1")
+        cluster.kill("n2")
+        change(cluster, "n1", ChangeMember("n3", role=MemberRole.LEAVING))
+        cluster.pass_time(30)
+        assert voters(cluster) == ["n1", "n2", "n3"]
+        write(cluster, cluster.client("n1"), 1)

@@ -133,6 +133,7 @@ def test_an_observer_gets_a_vote(proposed: list[Any]) -> None:
         (cluster(), ["remove", "n9"], "members are: n1, n2, n3"),
         (cluster(n3=SILENT), ["remove", "n2"], "no majority, since n3 cannot be reached"),
         (cluster(n3={"lag": 100_000}), ["remove", "n2"], "or is behind"),
+        (cluster(n3={"last_contact_ms": None}), ["remove", "n2"], "n3 cannot be reached"),
         (cluster(), ["replace", "n2"], "in step"),
         (cluster(), ["promote", "n2"], "has a vote already"),
         (cluster(), ["transfer", "n1"], "leads already"),

@@ -270,12 +270,17 @@ class MembershipChanges(Part):
                 yield Promote(name)
 
     def _can_spare(self, status: Status, voter: str) -> bool:
-        """Return whether enough of the other voters answer to be a majority without this one."""
+        """Return whether enough of the other voters answer to be a majority without this one.
+
+        They must have stored the entry that asks for the change: one may have died just before it.
+        """
         others = [member for member in status.members if member.voter and member.id != voter]
         heard = [
             member
             for member in others
-            if member.last_contact_ms is not None and member.last_contact_ms < self._silent_ms
+            if member.last_contact_ms is not None
+            and member.last_contact_ms < self._silent_ms
+            and member.match_index >= self._roster.rows_index
         ]
         return bool(others) and len(heard) >= majority(len(others))
 

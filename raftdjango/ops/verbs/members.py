@@ -14,7 +14,7 @@ from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.conf import get_settings
 from raftdjango.entries import MEMBERS_LEVEL, ChangeMember, HandOver, MemberRole, member_id
 from raftdjango.node.status.reports import silence_s
-from raftdjango.node.status.summary import SERVING
+from raftdjango.node.status.summary import SERVING, SILENT
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import propose
@@ -361,9 +361,13 @@ def _why_no_majority_without(status: Status, name: str) -> str:
     if not others:
         text = gettext("Node %(name)s is the only member with a vote. Let another join first.")
         return text % {"name": name}
-    states = _states(status)
+    rows = {row["id"]: row for row in status["members"]}
     # A member that is far behind acknowledges no new entry until it has caught up.
-    silent = [other for other in others if states[other] in {MemberState.DOWN, MemberState.BEHIND}]
+    silent = [
+        other
+        for other in others
+        if rows[other]["state"] in {*SILENT, MemberState.BEHIND} and not rows[other]["is_unreached"]
+    ]
     if 2 * (len(others) - len(silent)) > len(others):
         return ""
     return gettext(

@@ -18,9 +18,9 @@ from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_bat
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.client import UNREACHABLE, CallFailed, Reply
 from raftdjango.node.link.http.server import REQUEST_KEY
-from raftdjango.node.link.lanes import REPEATED_LOCK_MESSAGES
+from raftdjango.node.link.lanes import is_control
 from raftdjango.node.link.roster import PeerRefused
-from raftdjango.wire.peer_pb2 import Batch, LockMessage
+from raftdjango.wire.peer_pb2 import Batch
 from tests.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 
 LOST_S = 1.0
@@ -145,13 +145,11 @@ class SimulatedLink:
         return "" if machine is None else machine.name
 
     def arrival_s(self, network: Network, items) -> float:
-        """One connection keeps its order; a node has several. Without faults, locks begin and end on one of them."""
+        """Without faults only the control lane overtakes: the other items share one stream."""
         loop = the_loop()
         due_s = loop.now_s + network.delay_s()
-        has_locks = any(
-            type(item) is LockMessage and item.kind not in REPEATED_LOCK_MESSAGES for item in items
-        )
-        if loop.rng.random() > OTHER_CONNECTION or (has_locks and not network.lossy):
+        may_overtake = network.lossy or all(map(is_control, items))
+        if loop.rng.random() > OTHER_CONNECTION or not may_overtake:
             due_s = self._arrival_s = max(due_s, self._arrival_s)
         return due_s
 

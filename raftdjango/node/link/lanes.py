@@ -86,6 +86,14 @@ STABLE_S = 1.0
 """A connection that lasts this long counts as working, and resets the backoff for reconnecting."""
 
 
+def is_control(item: PeerItem) -> bool:
+    """Return whether an item travels in the control lane."""
+    # Lock confirmations do, so that a holder does not seem silent while its large proposal is sent.
+    return type(item) in CONTROL or (
+        type(item) is LockMessage and item.kind in REPEATED_LOCK_MESSAGES
+    )
+
+
 class ConnectionTurns(dict[str, asyncio.Semaphore]):
     """Lets few lanes of all databases connect to a peer at a time. The keys are the peers' names.
 
@@ -171,12 +179,7 @@ class PeerLink:
 
     def send(self, item: PeerItem) -> None:
         """Queue an item in its lane until the next `flush`."""
-        # Lock confirmations use the control lane, so that a holder does not seem silent while its
-        # large proposal is being sent.
-        is_control = type(item) in CONTROL or (
-            type(item) is LockMessage and item.kind in REPEATED_LOCK_MESSAGES
-        )
-        (self.control if is_control else self.entries).send(item)
+        (self.control if is_control(item) else self.entries).send(item)
 
     def flush(self) -> None:
         """Send the queued items of both lanes."""

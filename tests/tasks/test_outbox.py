@@ -153,6 +153,8 @@ class TestOutbox(TransactionTestCase):
 class SchedulerCase(TransactionTestCase):
     def setUp(self) -> None:
         self.sent = Sent(self)
+        # Otherwise Celery adds a task of its own, which a test near 04:00 would find due.
+        self.enterContext(patch.dict(current_app.conf.changes, result_expires=None))
 
     def scheduler(self) -> Scheduler:
         scheduler = Scheduler(app=current_app)
@@ -411,7 +413,6 @@ class TestPauses(SchedulerCase):
         self.begin = timezone.now().replace(second=0, microsecond=0)
         self.enterContext(patch("django.utils.timezone.now", lambda: self.now))
         self.enterContext(patch("django_celery_beat.models.now", lambda: self.now))
-        self.enterContext(patch.dict(current_app.conf.changes, result_expires=None))
         self.now = self.begin - timedelta(days=365)
         self.row = self.task(crontab=CrontabSchedule.objects.create())
         self.at(0.5)

@@ -152,6 +152,11 @@ def test_what_would_do_harm_is_refused(
     assert proposed == []
 
 
+def test_a_member_that_only_the_leader_hears_counts_for_the_majority(proposed: list[Any]) -> None:
+    raftctl(cluster(n3={"last_contact_ms": None, "is_unreached": True}), "remove", "n2")
+    assert proposed == [ChangeMember("n2", role=MemberRole.LEAVING)]
+
+
 def test_what_does_not_come_in_time_is_said(proposed: list[Any]) -> None:
     assert "did not take over in time" in refusal(cluster(), "transfer", "n2")
     assert proposed == [HandOver("n2")]

@@ -177,7 +177,7 @@ class MemberReports(Part):
         if report is not None:
             row["lag"] = max(0, self._commit_index - report.applied_index)
         last = self._began if heard_at is None else heard_at
-        # A contact of which the leader tells seems later by the time that its facts have taken.
+        # The leader's facts arrive with a delay, which makes its last contact look more recent.
         is_gone = peer.gone_at is not None and last <= peer.gone_at + REPORT_S
         if is_gone or now - last >= self._silent_s:
             row["state"] = MemberState.DOWN.value

@@ -362,7 +362,8 @@ def _why_no_majority_without(status: Status, name: str) -> str:
         text = gettext("Node %(name)s is the only member with a vote. Let another join first.")
         return text % {"name": name}
     rows = {row["id"]: row for row in status["members"]}
-    # A member that is far behind acknowledges no new entry until it has caught up.
+    # A member that is far behind acknowledges no new entry until it has caught up. One that is
+    # unreached does: the leader hears it, although this machine does not.
     silent = [
         other
         for other in others

@@ -39,10 +39,10 @@ class Loop:
 
 
 class Clock:
-    """Time that passes when a test says so."""
+    """In place of the module `time`: time passes when a test says so."""
 
     def __init__(self) -> None:
         self.time = 100.0
 
-    def __call__(self) -> float:
+    def monotonic(self) -> float:
         return self.time

@@ -11,6 +11,7 @@ import pytest
 
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Applied, EnvironmentFault, Locked
+from raftdjango.node.database import applier_runner
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
@@ -83,7 +84,6 @@ class Applying:
             self.owner,
             members=lambda: (),
             name="apply",
-            now=self.clock,
         )
         self.runner.start()
 
@@ -111,8 +111,9 @@ class Applying:
 
 
 @pytest.fixture
-def applying() -> Iterator[Applying]:
+def applying(monkeypatch) -> Iterator[Applying]:
     applying = Applying()
+    monkeypatch.setattr(applier_runner, "time", applying.clock)
     yield applying
     assert applying.end()
 

@@ -12,6 +12,7 @@ from raftcore.effects import Persist
 from raftcore.storage import LogFailed, MemoryLog
 from raftcore.types import Entry, EntryKind, HardState
 from raftdjango.node.limits import LOG_INLINE_BYTES_MAX, LOG_INLINE_ENTRIES_MAX, LOG_INLINE_S
+from raftdjango.node.raft import log_writer
 from raftdjango.node.raft.log_writer import LogWriter
 from tests.node.loops import Clock, Loop
 from tests.node.nodes import NODE_TIMEOUT_S
@@ -61,7 +62,6 @@ class Logged:
             on_persisted=self.tickets.append,
             on_failure=self.failures.append,
             name="log",
-            now=self.clock,
         )
         self.writer.start()
 
@@ -85,8 +85,9 @@ class Logged:
 
 
 @pytest.fixture
-def logged() -> Iterator[Logged]:
+def logged(monkeypatch) -> Iterator[Logged]:
     logged = Logged()
+    monkeypatch.setattr(log_writer, "time", logged.clock)
     yield logged
     logged.store.gate.set()
     logged.end()

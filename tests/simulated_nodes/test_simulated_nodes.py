@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftdjango.backends.sqlite3 import watchdog
+from tests.node.notes import form_with_notes
 from tests.simulated_nodes.cluster import Cluster
 from tests.simulated_nodes.mistakes import MISTAKES, edited, noticed
 
@@ -57,6 +58,23 @@ def test_a_real_thread_keeps_the_real_clock():
         assert cluster.now == began
         watchdog.time.sleep(60)
         assert cluster.now == began + 60
+
+
+def test_no_raftnode_reads_the_real_clock():
+    # Otherwise a run depends on how busy the machine is. A default argument escapes the stand-in.
+    readers = set()
+
+    def note(frame, event, function):
+        if event == "c_call" and function.__module__ == "time":
+            readers.add(frame.f_globals["__name__"])
+
+    with Cluster(3) as cluster:
+        sys.setprofile(note)
+        try:
+            form_with_notes(cluster)
+        finally:
+            sys.setprofile(None)
+    assert not {name for name in readers if name.startswith(("raftdjango.", "raftcore."))}
 
 
 def test_a_seed_can_be_repeated():

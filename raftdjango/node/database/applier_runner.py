@@ -92,14 +92,12 @@ class ApplierRunner:
         *,
         members: Callable[[], tuple[MemberRow, ...]],
         name: str,
-        now: Callable[[], float] = time.monotonic,
     ) -> None:
         """`members` is called in the thread that applies."""
         self._applier = applier
         self._loop = loop
         self._members = members
         self._owner = owner
-        self._now = now
         self._batches = THREAD_IN_A_ROW
         self._pace = Pace(APPLY_INLINE_S)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
@@ -167,7 +165,7 @@ class ApplierRunner:
 
     def _apply_on_loop(self, batch: Sequence[Entry]) -> bool:
         """Try to apply a batch at once. Return False, with nothing applied, if the thread must."""
-        started_at = self._now()
+        started_at = time.monotonic()
         try:
             applied = self._applier.apply_at_once(log_entries(batch))
             if applied is None:
@@ -176,7 +174,7 @@ class ApplierRunner:
         except BaseException as error:
             self._fail(error)
             return True
-        self._pace.took(self._now() - started_at)
+        self._pace.took(time.monotonic() - started_at)
         self._report(done)
         return True
 
@@ -234,7 +232,7 @@ class ApplierRunner:
                 self._backlog.extend(self._queue.get_nowait())
 
     def _apply(self, batch: list[Entry]) -> None:
-        started_at = self._now()
+        started_at = time.monotonic()
         while batch:
             try:
                 applied = self._applier.apply_batch(log_entries(batch))
@@ -250,7 +248,7 @@ class ApplierRunner:
                 batch = batch[count:]
                 continue
             # Time spent waiting for SQLite's lock counts, because the next batch may wait as long.
-            self._pace.took(self._now() - started_at)
+            self._pace.took(time.monotonic() - started_at)
             self._post_batch(batch, applied)
             return
 

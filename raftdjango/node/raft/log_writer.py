@@ -43,7 +43,6 @@ class LogWriter:
         on_persisted: Callable[[int], None],
         on_failure: Callable[[BaseException], None],
         name: str,
-        now: Callable[[], float] = time.monotonic,
         after_sync: Callable[[], None] = lambda: None,
     ) -> None:
         """`on_persisted(ticket)` and `on_failure(error)` are called on the event loop.
@@ -55,7 +54,6 @@ class LogWriter:
         self._on_persisted = on_persisted
         self._on_failure = on_failure
         self._after_sync = after_sync
-        self._now = now
         self._queue: SimpleQueue[Persist | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._queued_ticket = 0
@@ -89,7 +87,7 @@ class LogWriter:
             and size <= LOG_INLINE_BYTES_MAX
             and self._store.has_room(size)
         ):
-            self._busy_since = self._busy_since or self._now()
+            self._busy_since = self._busy_since or time.monotonic()
             self._queued_ticket = effect.ticket
             self._queue.put(effect)
             return
@@ -110,7 +108,7 @@ class LogWriter:
     def stalled_s(self) -> float:
         """How long the current write has been waiting for the disk, or 0 if there is none."""
         since = self._busy_since
-        return self._now() - since if since else 0.0
+        return time.monotonic() - since if since else 0.0
 
     def stop(self) -> None:
         """Accept no more entries, and let the thread finish its queue. Call this on the loop."""
@@ -141,7 +139,7 @@ class LogWriter:
         try:
             while (batch := self._next_batch()) is not None:
                 self._write(batch, sum(data_bytes(effect.entries) for effect in batch))
-                self._busy_since = 0.0 if self._queue.empty() else self._now()
+                self._busy_since = 0.0 if self._queue.empty() else time.monotonic()
                 self._persisted = batch[-1].ticket
                 if not self._is_delivery_posted:
                     self._is_delivery_posted = True
@@ -169,7 +167,7 @@ class LogWriter:
     # -- on whichever has work -----------------------------------------------------------------
 
     def _write(self, batch: Sequence[Persist], size: int) -> None:
-        self._busy_since = started_at = self._now()
+        self._busy_since = started_at = time.monotonic()
         for effect in batch:
             self._store.append(effect.hard_state, effect.entries)
         self._store.sync()
@@ -178,4 +176,4 @@ class LogWriter:
         self._done_bytes += size
         # A large batch is slow on any disk, so it says nothing about this one.
         if size <= LOG_INLINE_BYTES_MAX:
-            self._pace.took(self._now() - started_at)
+            self._pace.took(time.monotonic() - started_at)

@@ -64,8 +64,9 @@ class Machines(Cluster):
         """Return the records of this kind that tasks have written."""
         if not self.notes_file.exists():
             return []
-        lines = map(json.loads, self.notes_file.read_text().splitlines())
-        return [line for line in lines if line["kind"] == kind]
+        # Linux shows a reader the first part of a write that spans two pages before the rest.
+        *whole, _ = self.notes_file.read_text().split("\n")
+        return [note for note in map(json.loads, whole) if note["kind"] == kind]
 
     def runs(self, name: str) -> list[dict[str, Any]]:
         """Return the records of the runs of the task `tick` with this name."""

@@ -67,6 +67,7 @@ class Kind(Enum):
     CANNOT_FOLLOW = _WRONG, _READ_THE_LOG
     NO_SOURCE = _WAITS, _READ_THE_LOG
     DISK_HANGS = _WAITS, _READ_THE_LOG
+    SLOW_DISK = _WAITS, "Check its disk. If it stays slow: manage.py raftctl replace {node}."
     SQLITE_LOCKED = _WAITS, _READ_THE_LOG
     LEFT_OUT = _OUTSIDE, _READ_THE_LOG
     BEING_ADDED = _OUTSIDE, _READ_THE_LOG
@@ -87,6 +88,8 @@ class Kind(Enum):
     OLD_WORKER = Blocks.NOTHING, ""
     CERTIFICATE = Blocks.NOTHING, ""
     ARCHIVE = Blocks.NOTHING, "Writes go on. Check the archive's folder or storage."
+    ARCHIVE_IS_SHARED = Blocks.NOTHING, ""
+    ARCHIVE_HAS_THE_SITE = Blocks.NOTHING, ""
     PEER_FAULT = Blocks.NOTHING, ""
     UNREACHED = Blocks.NOTHING, "Check the network between them."
 

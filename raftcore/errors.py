@@ -101,5 +101,9 @@ class InvariantViolation(RaftError):
     """A safety property does not hold. Stop the node: continuing could lose data."""
 
 
+class CommitContradicted(InvariantViolation):
+    """A leader has another entry where this node has committed one. The log is left as it was."""
+
+
 class EntriesLost(InvariantViolation):
     """The leader knows that this node has acknowledged entries which its log no longer has."""

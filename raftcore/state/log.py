@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftcore.errors import EntriesLost, InvariantViolation
+from raftcore.errors import CommitContradicted, EntriesLost, InvariantViolation
 from raftcore.state.membership import MembershipHistory
 from raftcore.state.terms import TermRuns
 from raftcore.state.writes import Writes
@@ -177,7 +177,7 @@ class RaftLog:
         if self._terms.term(index) == term:
             return True
         if index <= self.commit_index:
-            raise InvariantViolation(
+            raise CommitContradicted(
                 f"Entry {index} was committed here in term {self._terms.term(index)}, "
                 f"and a leader has it in term {term}."
             )

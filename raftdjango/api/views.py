@@ -168,7 +168,7 @@ class StreamView(SignedView):
         self.group = find_group(request._request, group)
         transport = self.group.state.transport
         envelope, batch = self.verified_batch(request, transport)
-        self.server.on_loop(lambda: transport.admit_stream(envelope.sender, batch))
+        self.server.on_loop(lambda: transport.admit_stream(envelope.sender, batch, envelope.boot))
         _check_upgrade(request)
         response = Switching(PROTOCOL, lambda writer: transport.open(envelope, lane, writer))
         _sign(response, transport, envelope, request._request.path)

@@ -20,6 +20,7 @@ from raftdjango.node.members.bootstrap import Bootstrap
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.members.facts import Facts
 from raftdjango.node.members.healing import Healer
+from raftdjango.node.members.lost_writes import LostWrites
 from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.members.other_clusters import OtherClusters
 from raftdjango.node.raft.replication import Replication
@@ -86,7 +87,8 @@ class Group:
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
         self.activity = ActivityExchange(state, raft.locks, lasting.activity)
         self._readiness = Readiness(state, lasting.first_ready)
-        self._reports = MemberReports(state, lasting.machine, lasting.audit_trail)
+        lost_writes = LostWrites(state, self.comparer)
+        self._reports = MemberReports(state, lasting.machine, lasting.audit_trail, lost_writes)
         self.replicas = MemberSource(self, self.comparer)
         self.source = self.replicas.source
         self._parts = Parts(
@@ -103,6 +105,7 @@ class Group:
             MembershipChanges(state, raft),
             OtherClusters(state, wants_to_join=lasting.wants_to_join),
             self.comparer,
+            lost_writes,
             Copies(state, state.core),
             Uploads(UploadedFiles(state.folder, state.database), opened.applier),
             self.replicas,

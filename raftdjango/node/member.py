@@ -20,11 +20,13 @@ from raftdjango.node.errors import DatabaseDamaged, LogLost, MustJoin, NeedsCopy
 from raftdjango.node.group import Group, Lasting
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.lanes import ConnectionTurns
+from raftdjango.node.members.copied_disks import refuse_copy
 from raftdjango.node.members.fetching import Fetcher, continue_log
 from raftdjango.node.members.healing import TAKES_A_COPY
 from raftdjango.node.members.successor import Successor, survey
 from raftdjango.node.process import Node
 from raftdjango.node.raft.faults import describe_full_disk, wait_for_space
+from raftdjango.node.raft.history import forget_history
 from raftdjango.node.raft.leadership_transfer import balance_leaders
 from raftdjango.node.raft.marks import read_marks
 from raftdjango.node.raft.opening import open_group
@@ -82,6 +84,9 @@ class RaftNode(Node["Member"]):
 
     def _check_files(self) -> None:
         check_before_writing(self.settings, self.databases)
+
+    async def _check_identity(self) -> None:
+        await refuse_copy(self.settings, self.databases)
 
     def _make_group(self, name: str, database: Path) -> Member:
         return Member(self, name, database)
@@ -228,6 +233,7 @@ class Member(LifeCycle):
     def _install(self) -> None:
         context, lasting, kept_log = self.context, self._lasting, None
         assert self._meta is not None
+        forget_history(context.folder)
         if (successor := self._successor) is not None:
             self._successor, kept_log = None, successor.take_over()
         if not continue_log(context, self._meta, self._shown_index):

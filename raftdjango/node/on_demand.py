@@ -75,6 +75,9 @@ class OnDemandNode(RaftNode):
         check_databases(self.settings, self.databases)
         super()._check_files()
 
+    async def _check_identity(self) -> None:
+        """It has no address and no peers, so each copy of a project is a site of its own."""
+
     def _take_files(self) -> None:
         check_logs(self.settings, self.databases)
 

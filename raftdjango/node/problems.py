@@ -41,6 +41,7 @@ _WAITS = Blocks.READINESS
 _OUTSIDE = Blocks.READINESS | Blocks.READS
 _WRONG = _OUTSIDE | Blocks.COPIES | Blocks.ARCHIVE | Blocks.FEEDING
 _HALTED = Blocks.READINESS | Blocks.APPLYING | Blocks.FEEDING
+CLONE = "To make it a site of its own, run manage.py raftctl clone on each of its machines."
 _READ_THE_LOG = "If this lasts, read the log of its raftnode."
 
 
@@ -50,6 +51,7 @@ class Kind(Enum):
     A kind has no next step if its text says what to do. Members tell each other the names.
     """
 
+    LOST_WRITES = _WRONG | Blocks.SERVICE, ""
     DISK_FULL = _HALTED | Blocks.SERVICE, "Free some space there."
     DAMAGED = _WRONG | Blocks.SERVICE, _READ_THE_LOG
     MAY_BE_DAMAGED = _WRONG, _READ_THE_LOG
@@ -85,6 +87,8 @@ class Kind(Enum):
     )
     DISK_LOW = Blocks.NOTHING, "Free some space there."
     OTHER_CLUSTER = Blocks.NOTHING, ""
+    COPIED = Blocks.NOTHING, CLONE
+    CLOCK = Blocks.NOTHING, "Have all machines take their time from NTP."
     OLD_WORKER = Blocks.NOTHING, ""
     CERTIFICATE = Blocks.NOTHING, ""
     ARCHIVE = Blocks.NOTHING, "Writes go on. Check the archive's folder or storage."

@@ -59,6 +59,7 @@ class Node(Process, ABC, Generic[Role]):
             self._lock.acquire()
             if owns_process:
                 keep_temporary_files_in(settings.data_dir)
+            await self._check_identity()
             await self.http.start()
             self._take_files()
             for name, database in self.databases.items():
@@ -105,6 +106,9 @@ class Node(Process, ABC, Generic[Role]):
     @abstractmethod
     def _check_files(self) -> None:
         """Raise `StartRefused` for settings and files that do not fit. This writes nothing."""
+
+    async def _check_identity(self) -> None:
+        """Raise `StartRefused` if another machine has this one's identity."""
 
     def _take_files(self) -> None:
         """Prepare `DATA_DIR`, once this node has its lock."""

@@ -138,7 +138,7 @@ class Activity(_message.Message):
     def __init__(self, commits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., lock_waits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., callers: _Optional[_Iterable[_Union[Activity.Caller, _Mapping]]] = ..., locking: _Optional[_Iterable[_Union[Activity.Locking, _Mapping]]] = ..., unnamed_waiters: _Optional[int] = ..., wants_more_than_s: _Optional[float] = ..., past: _Optional[_Union[Activity.Past, _Mapping]] = ...) -> None: ...
 
 class ClusterFacts(_message.Message):
-    __slots__ = ("id", "url", "names", "applied_index", "has_tables", "wants_to_join", "has_leader", "yields_to")
+    __slots__ = ("id", "url", "names", "applied_index", "has_tables", "wants_to_join", "has_leader", "yields_to", "rows")
     ID_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
     NAMES_FIELD_NUMBER: _ClassVar[int]
@@ -147,6 +147,7 @@ class ClusterFacts(_message.Message):
     WANTS_TO_JOIN_FIELD_NUMBER: _ClassVar[int]
     HAS_LEADER_FIELD_NUMBER: _ClassVar[int]
     YIELDS_TO_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     url: str
     names: _containers.RepeatedScalarFieldContainer[str]
@@ -155,7 +156,8 @@ class ClusterFacts(_message.Message):
     wants_to_join: bool
     has_leader: bool
     yields_to: ClusterFacts
-    def __init__(self, id: _Optional[bytes] = ..., url: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ..., has_tables: bool = ..., wants_to_join: bool = ..., has_leader: bool = ..., yields_to: _Optional[_Union[ClusterFacts, _Mapping]] = ...) -> None: ...
+    rows: int
+    def __init__(self, id: _Optional[bytes] = ..., url: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ..., has_tables: bool = ..., wants_to_join: bool = ..., has_leader: bool = ..., yields_to: _Optional[_Union[ClusterFacts, _Mapping]] = ..., rows: _Optional[int] = ...) -> None: ...
 
 class Members(_message.Message):
     __slots__ = ("index", "rows")
@@ -387,7 +389,7 @@ class MemberFact(_message.Message):
     def __init__(self, id: _Optional[str] = ..., match_index: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., copy_from: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
-    __slots__ = ("state", "reason", "state_s", "problems", "role", "term", "commit_index", "applied_index", "uptime_s", "versions", "database_bytes", "log_bytes", "free_bytes", "sent_s", "echo_s", "silent_ms", "audit_trail_digest", "audit_trail", "reason_code", "replicas")
+    __slots__ = ("state", "reason", "state_s", "problems", "role", "term", "commit_index", "applied_index", "uptime_s", "versions", "database_bytes", "log_bytes", "free_bytes", "sent_s", "echo_s", "silent_ms", "audit_trail_digest", "audit_trail", "reason_code", "replicas", "wall_s", "history", "differs_at", "compared_index")
     class Problem(_message.Message):
         __slots__ = ("text", "next_step")
         TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -429,6 +431,10 @@ class MemberReport(_message.Message):
     AUDIT_TRAIL_FIELD_NUMBER: _ClassVar[int]
     REASON_CODE_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    WALL_S_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    DIFFERS_AT_FIELD_NUMBER: _ClassVar[int]
+    COMPARED_INDEX_FIELD_NUMBER: _ClassVar[int]
     state: str
     reason: str
     state_s: float
@@ -449,7 +455,28 @@ class MemberReport(_message.Message):
     audit_trail: AuditTrail
     reason_code: str
     replicas: bytes
-    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., state_s: _Optional[float] = ..., problems: _Optional[_Iterable[_Union[MemberReport.Problem, _Mapping]]] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., uptime_s: _Optional[float] = ..., versions: _Optional[_Mapping[str, str]] = ..., database_bytes: _Optional[int] = ..., log_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., sent_s: _Optional[float] = ..., echo_s: _Optional[float] = ..., silent_ms: _Optional[_Mapping[str, int]] = ..., audit_trail_digest: _Optional[int] = ..., audit_trail: _Optional[_Union[AuditTrail, _Mapping]] = ..., reason_code: _Optional[str] = ..., replicas: _Optional[bytes] = ...) -> None: ...
+    wall_s: float
+    history: History
+    differs_at: int
+    compared_index: int
+    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., state_s: _Optional[float] = ..., problems: _Optional[_Iterable[_Union[MemberReport.Problem, _Mapping]]] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., uptime_s: _Optional[float] = ..., versions: _Optional[_Mapping[str, str]] = ..., database_bytes: _Optional[int] = ..., log_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., sent_s: _Optional[float] = ..., echo_s: _Optional[float] = ..., silent_ms: _Optional[_Mapping[str, int]] = ..., audit_trail_digest: _Optional[int] = ..., audit_trail: _Optional[_Union[AuditTrail, _Mapping]] = ..., reason_code: _Optional[str] = ..., replicas: _Optional[bytes] = ..., wall_s: _Optional[float] = ..., history: _Optional[_Union[History, _Mapping]] = ..., differs_at: _Optional[int] = ..., compared_index: _Optional[int] = ...) -> None: ...
+
+class History(_message.Message):
+    __slots__ = ("terms", "last_index")
+    class Term(_message.Message):
+        __slots__ = ("index", "term", "time_ms")
+        INDEX_FIELD_NUMBER: _ClassVar[int]
+        TERM_FIELD_NUMBER: _ClassVar[int]
+        TIME_MS_FIELD_NUMBER: _ClassVar[int]
+        index: int
+        term: int
+        time_ms: int
+        def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., time_ms: _Optional[int] = ...) -> None: ...
+    TERMS_FIELD_NUMBER: _ClassVar[int]
+    LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
+    terms: _containers.RepeatedCompositeFieldContainer[History.Term]
+    last_index: int
+    def __init__(self, terms: _Optional[_Iterable[_Union[History.Term, _Mapping]]] = ..., last_index: _Optional[int] = ...) -> None: ...
 
 class AuditTrail(_message.Message):
     __slots__ = ("events",)

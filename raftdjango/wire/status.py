@@ -202,6 +202,7 @@ class Status(TypedDict, total=False):
     expected: dict[str, str]
     peer_faults: dict[str, str]
     unreached: list[str]
+    other_history: list[str]
     replicas: ReplicasStatus
     replica: ReplicaStatus
     reported_by: str

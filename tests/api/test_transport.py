@@ -315,12 +315,46 @@ def test_nothing_of_a_wiped_node_is_believed_in_an_answer_either() -> None:
             n2.group.on_arrival = lambda *_: loop.call_soon(
                 n2.transport.send, "n1", RequestVoteResponse(1, "n2", True)
             )
-            n1.transport.send("n2", RequestVote(1, "n1", 0, 0))
+            n1.transport.send("n2", heartbeat())
             await await_until(lambda: n2.group.items, "the items")
             await await_until(
                 lambda: "other_incarnation" in n1.transport._refusals.values(), "the refusal"
             )
             assert not n1.group.items
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("copy_comes_first", [False, True])
+def test_of_two_raftnodes_with_one_identity_the_one_at_the_address_is_heard(copy_comes_first):
+    async def main() -> None:
+        n1, copy = make_node("n1"), make_node("n2")
+        n2 = make_node("n2", listen=f"127.0.0.1:{free_ports(1)[0]}")
+        await n1.listen()
+        await copy.listen()
+        urls = {"n1": n1.url, "n2": f"http://{n2.settings.listen}"}
+        await n1.join(urls)
+        link = n1.transport._links["n2"]
+        try:
+            if copy_comes_first:
+                await copy.join(urls)
+                await await_until(lambda: all(e.incoming for e in link.lanes.values()), "streams")
+            await n2.listen()
+            await n2.join(urls)
+            await await_until(lambda: all(e.outgoing for e in link.lanes.values()), "streams")
+            if not copy_comes_first:
+                await copy.join(urls)
+            await await_until(
+                lambda: "is a copy of n2" in copy.transport.faults().get("n1", ""), "the refusal"
+            )
+            copy.transport.send("n1", HeartbeatResponse(1, "n2", 1))
+            await await_until(lambda: copy.group.lost, "the loss")
+            n2.transport.send("n1", HeartbeatResponse(1, "n2", 2))
+            await await_until(lambda: n1.group.items, "the items")
+            assert n1.group.items == [HeartbeatResponse(1, "n2", 2)]
+        finally:
+            for node in (n1, n2, copy):
+                await node.stop()
 
     asyncio.run(main())
 

@@ -15,6 +15,7 @@ from raftdjango.node.link.transport import Transport
 from raftdjango.node.raft.state import GroupState
 from raftdjango.system_tables.members import MemberRow
 from raftdjango.system_tables.schema import AppliedState
+from raftdjango.wire.peer_pb2 import History
 from tests.node.nodes import GROUP
 
 
@@ -32,6 +33,7 @@ def member_state(name="n1", members=("n1", "n2"), *, folder=Path("/nowhere"), lo
         roster=roster,
         applier=SimpleNamespace(state=AppliedState()),
         store=MemoryLog() if log is None else log,
+        history=History(),
         rejections=SimpleNamespace(rejected={}),
     )
     state = GroupState(process, opened)

@@ -6,10 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from raftdjango.entries import LEVEL
 from raftdjango.exceptions import ClusterUnavailable
-from tests.node.members import await_log, await_voters, wipe
+from tests.node.members import await_log, await_voters, expect, join, remove, stored_members, wipe
 from tests.node.nodes import make_table, run_sql, write
-from tests.node.notes import await_reason
+from tests.node.notes import ENOUGH, Notes, await_compaction, await_reason
 from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until
 
@@ -76,13 +77,101 @@ def test_differing_lists(machines):
     machines.network.cut.add(("n1", "n3"))
     await_log(machines.start(), "n1", "n4: http://n4}. Make them equal on every node")
     machines.network.mend()
-    machines.leader("n1", "n2")
-    await_log(machines, "n3", "is one of the first members")
-    assert not cluster_id(machines, "n3")
+    for name in ("n1", "n2"):
+        assert "Make them equal" in await_reason(machines, name, "no cluster is formed beside n3")
+    machines.pass_time(60)
+    assert not any(cluster_id(machines, name) for name in machines.names)
 
     machines.stop("n3")
     set_nodes(machines, "n3", machines.urls)
     await_one_cluster(machines.start("n3"))
+
+
+def test_the_others_form_a_cluster_once_the_one_that_refuses_them_is_gone(machines):
+    set_nodes(machines, "n3", machines.urls | {"n4": "http://n4"})
+    await_reason(machines.start(), "n1", "no cluster is formed beside n3")
+    machines.stop("n3")
+    machines.pass_time(5)
+    assert not cluster_id(machines, "n1"), "n3 may be restarting"
+    machines.leader()
+
+
+def test_no_cluster_is_formed_before_each_machine_was_tried(machines):
+    run_alone(machines, "n1")
+    machines.start("n1")
+    held = []
+    machines.network.carry = lambda sender, to, item: (
+        held.append(item) if "n1" in {sender, to} else item
+    )
+    machines.start("n2", "n3").pass_time(5)
+    assert held
+    assert not cluster_id(machines, "n2")
+    machines.network.mend()
+    await_voters(machines, "n1", "n2", "n3")
+    machines.assert_equal()
+    assert machines.rows("n3") == [(1, "alone")]
+
+
+def without_the_third(cluster):
+    """Form a cluster of n1 and n2, and return a writer."""
+    cluster.start("n1", "n2").leader()
+    wait_until(lambda: all(cluster.status(n)["level"] == LEVEL for n in ("n1", "n2")), "the level")
+    cluster.version = make_table(cluster.client("n1"))
+    return Notes(cluster, "n1")
+
+
+def test_a_member_is_replaced_although_the_third_has_never_run(machines):
+    notes = without_the_third(machines)
+    notes.write(2)
+    wipe(machines, "n2")
+    machines.start("n2", "n3")
+    notes.assert_everywhere()
+    await_voters(machines, "n1", "n2", "n3")
+
+
+def test_machines_join_and_leave_although_a_first_member_has_never_run(machines):
+    notes = without_the_third(machines)
+    join(machines, "n4")
+    await_voters(machines, "n1", "n2", "n3", "n4")
+    remove(machines, "n3")
+    await_voters(machines, "n1", "n2", "n4")
+    notes.write()
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("joins", [False, True], ids=["as the others", "with --join"])
+@pytest.mark.parametrize("meanwhile", ["compaction", "a move", "a new member"])
+def test_a_first_member_that_comes_late_takes_a_copy(machines, small_logs, meanwhile, joins):
+    notes = without_the_third(machines)
+    if meanwhile == "compaction":
+        notes.write(4 * ENOUGH)
+        await_compaction(machines)
+    elif meanwhile == "a move":
+        machines.kill()
+        machines["n2"].move("http://elsewhere")
+        set_nodes(machines, "n1", machines.urls)
+        machines.start("n1", "n2")
+        wait_until(lambda: stored_members(machines)["n2"][0] == "http://elsewhere", "the move")
+    else:
+        join(machines, "n4")
+    for name in machines.running:
+        machines.stop(name)
+        machines.start(name).leader()
+    machines["n3"].joins = joins
+    await_one_cluster(machines.start("n3"))
+    machines.kill("n2")
+    notes.through("n3").write()
+    notes.assert_everywhere()
+
+
+def test_a_machine_elsewhere_does_not_take_the_place_of_a_member_that_never_ran(machines):
+    without_the_third(machines)
+    machines.add("other", node_id="n3")
+    await_log(machines.start("other"), "other", "manage.py raftctl replace n3")
+    assert not cluster_id(machines, "other")
+    expect(machines, "n3", "http://n3")
+    machines.await_ready("other")
+    machines.assert_equal()
 
 
 def test_a_changed_list_changes_no_member_once_there_is_an_id(cluster):
@@ -144,7 +233,24 @@ def test_two_clusters_meet(machines):
     assert cluster.rows("n3") == [(1, "alone")]
 
 
+def test_one_machine_with_the_data_stays_beside_two_that_have_only_migrated(machines):
+    run_alone(machines, "n1")
+    machines.start("n2", "n3").leader()
+    make_table(machines.client("n2"))
+    for number in range(10):
+        run_sql(machines.client("n2"), f"CREATE TABLE empty{number} (id)")
+    machines.start("n1")
+    for name in ("n2", "n3"):
+        await_reason(machines, name, "since it has more rows")
+    run_sql(machines.client("n1"), "DELETE FROM note")
+    machines.pass_time(60)
+    assert machines.status("n1")["ready"], "a verdict is not reversed by later writes"
+    assert not machines.status("n2")["ready"]
+
+
 def test_strays_disturb_no_member(cluster):
+    write(cluster, cluster.client("n1"), 4)
+    write(cluster, cluster.client("n1"), 5)
     cluster.add("n4")
     run_alone(cluster, "n4")
     # This machine has a copy of the member's settings, so it claims an address at which it is not.
@@ -157,7 +263,7 @@ def test_strays_disturb_no_member(cluster):
     cluster["n4"].joins = True
     with pytest.raises(ClusterUnavailable, match="two clusters"):
         run_sql(cluster.start("n4").client("n4"), "DELETE FROM note")
-    assert "exists nowhere else" in await_reason(cluster, "n4", "since it has more machines")
+    assert "exists nowhere else" in await_reason(cluster, "n4", "since it has more rows")
 
     await_log(cluster, "copy", "may be merely restarting")
     cluster.start("n2").await_ready("n2")

@@ -139,19 +139,6 @@ def test_killed_while_it_compacts(cluster, file, is_leader):
     notes.assert_everywhere()
 
 
-def test_not_before_all_first_members_have_run():
-    with Cluster(3) as cluster:
-        cluster.start("n2", "n3").leader()
-        cluster.version = make_table(cluster.client("n2"))
-        notes = Notes(cluster, "n2")
-        notes.write(ENOUGH)
-        cluster.pass_time(3)
-        assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
-        cluster.start("n1")
-        await_compaction(cluster)
-        notes.assert_everywhere()
-
-
 def test_not_before_all_members_can_take_copies(monkeypatch):
     monkeypatch.setattr(facts, "LEVEL", 1)
     with Cluster(3) as cluster:

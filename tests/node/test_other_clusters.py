@@ -27,10 +27,13 @@ def facts(cluster_id: bytes, machines: int = 1, **others) -> ClusterFacts:
 
 
 def test_exactly_one_of_any_two_precedes() -> None:
-    kinds = product((X, Y, recovered_id(X)), (1, 3), (5, 9), (False, True), (False, True))
+    both = False, True
+    kinds = product((X, Y, recovered_id(X)), (1, 3), (5, 9), both, both, (None, 0, 7))
     clusters = [
-        facts(cluster_id, machines, applied_index=index, has_tables=tables, wants_to_join=joins)
-        for cluster_id, machines, index, tables, joins in kinds
+        facts(
+            each, machines, applied_index=index, has_tables=tables, wants_to_join=joins, rows=rows
+        )
+        for each, machines, index, tables, joins, rows in kinds
     ]
     for one, other in combinations(clusters, 2):
         if one.id != other.id:
@@ -40,6 +43,13 @@ def test_exactly_one_of_any_two_precedes() -> None:
 @pytest.mark.parametrize(
     ("staying", "yielding", "why"),
     [
+        (facts(recovered_id(X), rows=1), facts(X, 3, applied_index=900, rows=9), "recover"),
+        (facts(Y, rows=0), facts(X, 3, has_tables=False, rows=0), "only it has tables"),
+        (facts(Y, rows=2), facts(X, 3, applied_index=900, rows=1), "more rows"),
+        (facts(Y, rows=2), facts(recovered_id(X), rows=1), "more rows"),
+        (facts(Y, applied_index=101, rows=1), facts(X, 3, rows=1), "more entries"),
+        # Release 0.3 sends no number of rows, and judges by these rules:
+        (facts(Y, 2), facts(X, rows=9), "more machines"),
         (facts(Y), facts(X, 3, has_tables=False, applied_index=900), "only it has tables"),
         (facts(Y, 2), facts(X, applied_index=900), "more machines"),
         (facts(Y), facts(X, applied_index=900, wants_to_join=True), "--join"),

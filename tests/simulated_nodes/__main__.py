@@ -19,14 +19,16 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, help="processes (default: one per processor)")
     parser.add_argument("--log", action="store_true", help="show what the nodes log")
     parser.add_argument("--minutes", type=float, help="end sooner, after so many")
+    parser.add_argument("--accidents", action="store_true", help="an operator makes the faults")
     options = parser.parse_args()
     began, coverage, failures = time.monotonic(), Counter[str](), 0
     seeds = range(options.first, options.first + options.seeds)
     # What the operating system keeps for a killed node is freed with the process.
     pool = get_context("spawn").Pool(options.jobs, maxtasksperchild=50)
     done = 0
+    run = partial(run_one, log=options.log, accidents=options.accidents)
     with pool:
-        for failure, happened in pool.imap_unordered(partial(run_one, log=options.log), seeds):
+        for failure, happened in pool.imap_unordered(run, seeds):
             coverage.update(happened)
             if failure:
                 failures += 1

@@ -8,6 +8,7 @@ import random
 import shutil
 import sqlite3
 import struct
+import tempfile
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -93,6 +94,8 @@ class Machine:
         self.disk = Disk(self, self.rng)
         self.free_bytes = 100 << 30
         """What its raftnode finds free on the disk. At 0, writing the log fails."""
+        self.clock_ahead_s = 0.0
+        """By how much its wall clock is wrong."""
         self.before_applying: Callable[[], object] | None = None
         """Its applier calls this before each batch. It may wait, or raise a fault."""
         self.before_io: Callable[[Path], object] = lambda path: None
@@ -146,6 +149,18 @@ class Machine:
         self.folder.mkdir()
         self.disk = Disk(self, self.rng)
         self._synced.clear()
+
+    def take_image(self) -> Path:
+        """Return a snapshot of the disk as it is now, also while the raftnode runs."""
+        image = Path(tempfile.mkdtemp(prefix="image", dir=self.cluster.folder))
+        ignore = shutil.ignore_patterns("*-shm")
+        return shutil.copytree(self.folder, image, ignore=ignore, dirs_exist_ok=True)
+
+    def put_image(self, image: Path) -> None:
+        """Give a machine that is down the disk of a snapshot, and boot it."""
+        self.wipe()
+        self.power_cuts += 2  # Another boot. The parity decides what the next power cut loses.
+        shutil.copytree(image, self.folder, dirs_exist_ok=True)
 
     def move(self, url: str) -> None:
         """Give the machine another address, also in its own `NODES`."""

@@ -63,7 +63,7 @@ MISTAKES = (
     Mistake(
         "a silent member's name goes to whoever claims it",
         NODE + "members/changes.py",
-        "await offload(why_not_at, former.url, request.process, ca_file)",
+        "await offload(why_not_at, former.url, request.process, state.settings.ca_file)",
         "''",
     ),
     Mistake(

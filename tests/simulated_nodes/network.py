@@ -121,6 +121,15 @@ class SimulatedLink:
     def move(self, addresses) -> None:
         self.peer.move(addresses)
 
+    def reaches_another(self, boot: bytes) -> bool:
+        """A real link has a stream to whoever serves at the peer's address."""
+        network, me = the_loop().network, PROCESS.get().name
+        machine, group = network.group_at(self.peer.url, self.owner.group)
+        if group is None or {(me, machine.name), (machine.name, me)} & network.cut:
+            return False
+        is_admitted = self.admitted and group.state.transport.identity == self.admitted[0]
+        return bool(is_admitted) and group.state.transport.signer.boot != boot
+
     def fault(self) -> str:
         return self.peer.fault()
 
@@ -157,10 +166,12 @@ class SimulatedLink:
         """As when a stream is opened."""
         if not self._runs:
             return
-        self.peer.note_response("stream")
         if isinstance(answer, CallFailed):
-            self.owner.refused(answer.sender, answer)
+            self.peer.note_failure("stream", answer.code, answer.detail, is_refusal=True)
+            if answer.sender.cluster:
+                self.owner.refused(answer.sender, answer)
         else:
+            self.peer.note_response("stream")
             with contextlib.suppress(PeerRefused):
                 self.owner.admit(answer)
 
@@ -186,7 +197,7 @@ class Request:
         self._network = the_loop().network
         self._sender = PROCESS.get()
         self._url, self._group = link.peer.url, link.owner.group
-        self._identity = link.owner.identity
+        self._identity, self._boot = link.owner.identity, link.owner.signer.boot
         self._batch = encode_batch(items) + link.owner.introduction()
 
     def leave(self) -> None:
@@ -211,7 +222,7 @@ class Request:
         transport, content = served.state.transport, Batch.FromString(self._batch)
         answer = transport.identity
         try:
-            transport.admit_stream(self._identity, content)
+            transport.admit_stream(self._identity, content, self._boot)
             items = decode_batch(content)
             if len(self._batch) > LARGE_BYTES:
                 assembly = Assembly(2 * len(self._batch))

@@ -7,12 +7,13 @@ import os
 from collections import Counter
 
 
-def run_one(seed: int, *, log: bool) -> tuple[str, Counter[str]]:
+def run_one(seed: int, *, log: bool, accidents: bool = False) -> tuple[str, Counter[str]]:
     """How the seed fails, if it does; and what happened."""
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
     import django
 
     django.setup()
+    from tests.simulated_nodes.accidents import Accidents
     from tests.simulated_nodes.world import Failed, World, quiet
 
     if log:
@@ -20,7 +21,7 @@ def run_one(seed: int, *, log: bool) -> tuple[str, Counter[str]]:
         logging.getLogger("raftdjango").setLevel(logging.DEBUG)
     else:
         quiet()
-    world = World(seed)
+    world = Accidents(seed) if accidents else World(seed)
     try:
         world.run()
     except Failed as failed:

@@ -88,6 +88,10 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
     def now() -> float:
         return the_loop().time()
 
+    def wall() -> float:
+        machine = getattr(PROCESS.get(), "machine", None)
+        return EPOCH_S + the_loop().now_s + getattr(machine, "clock_ahead_s", 0.0)
+
     def fsync(descriptor: int) -> None:
         running = PROCESS.get()
         if running is not None:
@@ -115,8 +119,8 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
             time,
             monotonic=now,
             monotonic_ns=lambda: int(now() * 1e9),
-            time=lambda: EPOCH_S + the_loop().now_s,
-            time_ns=lambda: int((EPOCH_S + the_loop().now_s) * 1e9),
+            time=wall,
+            time_ns=lambda: int(wall() * 1e9),
             sleep=clockwork.sleep,
         ),
         "threading": Module(threading, Thread=clockwork.Thread, Event=clockwork.Event),

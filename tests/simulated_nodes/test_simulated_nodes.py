@@ -20,10 +20,18 @@ from tests.simulated_nodes.mistakes import MISTAKES, edited, noticed
 SEEDS = 8
 
 
-def simulate(seeds: int, first: int = 0, **environment: str) -> str:
+def simulate(seeds: int, first: int = 0, *options: str, **environment: str) -> str:
     """What the run tells; it fails as the run does."""
     done = subprocess.run(
-        [sys.executable, "-m", "tests.simulated_nodes", str(seeds), "--first", str(first)],
+        [
+            sys.executable,
+            "-m",
+            "tests.simulated_nodes",
+            str(seeds),
+            "--first",
+            str(first),
+            *options,
+        ],
         env=os.environ | environment,
         check=False,
         capture_output=True,
@@ -49,6 +57,13 @@ def test_promises_are_kept_whatever_fails():
 )
 def test_seeds_that_have_failed(seed):
     simulate(1, seed)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "first"), [(4, 0), pytest.param(1, 57, id="two clusters were not the first problem")]
+)
+def test_no_mistake_of_an_operator_mixes_sites_or_hides_lost_writes(seeds, first):
+    assert "writes of production" in simulate(seeds, first, "--accidents")
 
 
 def test_a_real_thread_keeps_the_real_clock():

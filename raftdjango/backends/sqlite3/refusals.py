@@ -53,6 +53,6 @@ def refuse_early_trigger(statement: UserStatement, proposer: Proposer, *, may_wa
         if proposer.client.level() < project_triggers.LEVEL:
             raise NotReplicable(
                 "Not replicable yet: triggers and full-text tables need all nodes to know them, and one is "
-                "of an earlier release or has not been up since the cluster was formed. Upgrade or start "
+                "of an earlier release or has been down since the upgrade. Upgrade or start "
                 "it, then run this again."
             )

@@ -11,6 +11,7 @@ import json
 import logging
 import os
 import ssl
+import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -47,6 +48,10 @@ NO_STREAM = "no_stream"
 """The code with which a peer refuses a request for a stream that came without `Upgrade`."""
 UNKNOWN_GROUP = "unknown_group"
 """The code with which a peer says that its settings lack the database."""
+HEALING = "healing"
+"""The code with which a peer says that its database is closed, so that it cannot sign."""
+REFUSAL_S = 10.0
+"""A refusal counts until calls have failed otherwise for so long: its cure is a restart."""
 PROCESS_HEADER = "Raftnode-Process"
 """The header of `health/live` with the random id of the process that answers."""
 BAD_GATEWAY = (502, 503, 504)
@@ -73,6 +78,8 @@ class CallFailed(OSError):
         """The node that refused, or None if the response was not signed."""
         self.applied_index = applied_index
         """That node's applied index at the time, or 0 if it did not say."""
+        self.is_refusal = sender is not None
+        """Whether a raftnode has answered that may have the database."""
 
 
 class Peer:
@@ -95,27 +102,30 @@ class Peer:
         self.ca_file = ca_file
         self.certified_host = certified_host
         self._addresses = tuple(address.rstrip("/") for address in addresses)
-        self.url = self._addresses[0]
-        """The address that is in use now."""
+        self.url = self._addresses[0] if addresses else ""
+        """The address that is in use now. A peer without one has to call this node."""
         self.path = path
         self.boot = b""
         self._lookups: dict[tuple[str, int], HostLookup] = {}
         self._failures: dict[tuple[str, str], tuple[str, str]] = {}
         """The code and the text of the last failure, by lane and URL."""
         self._has_logged = False
+        self.refuses = False
+        """Whether a raftnode that may have the database has refused this node lately."""
+        self._absent_since: float | None = None
 
     def move(self, addresses: Sequence[str]) -> bool:
         """Replace the peer's addresses. If they differ, begin with the first and return True."""
         moved = tuple(address.rstrip("/") for address in addresses)
         if moved == self._addresses:
             return False
-        self._addresses, self.url, self._has_logged = moved, moved[0], False
+        self._addresses, self.url, self._has_logged = moved, moved[0] if moved else "", False
         self._failures = {key: was for key, was in self._failures.items() if key[1] in moved}
         return True
 
     def try_next_address(self, url: str) -> None:
         """Switch to the peer's next address, unless `url` is no longer the one in use."""
-        if url == self.url:
+        if url and url == self.url:
             place = self._addresses.index(url) + 1
             self.url = self._addresses[place % len(self._addresses)]
 
@@ -127,21 +137,34 @@ class Peer:
         """Record that the peer responded on a lane. Log it on first contact and on recovery."""
         if self._has_logged and not self._failures:
             return
-        self._has_logged = True
+        self._has_logged, self.refuses = True, False
         self._failures = {key: was for key, was in self._failures.items() if key[0] != lane}
         if not self._failures:
             logger.info("Peer %s (%s) answers.", self.node_id, self.url)
 
-    def note_failure(self, lane: str, code: str, why: str, url: str = "") -> None:
+    def note_failure(
+        self, lane: str, code: str, why: str, url: str = "", *, is_refusal: bool = False
+    ) -> None:
         """Record a failure or a refusal on a lane. Log it unless it is already recorded.
 
         `url` is the address that failed, by default the one in use.
         """
-        self._has_logged, url = True, url or self.url
+        self._has_logged, url, now = True, url or self.url, time.monotonic()
+        if is_refusal:
+            self.refuses, self._absent_since = True, None
+        elif self._absent_since is None:
+            self._absent_since = now
+        elif now - self._absent_since >= REFUSAL_S:
+            self.refuses = False
         known = [was[0] for key, was in self._failures.items() if key[1] == url]
         self._failures[lane, url] = code, why
         if code not in known:
             logger.warning("Peer %s (%s): %s", self.node_id, url, why)
+
+    @property
+    def was_tried(self) -> bool:
+        """Whether a call has had an outcome, good or bad."""
+        return self._has_logged
 
     @property
     def lacks_group(self) -> bool:
@@ -186,8 +209,11 @@ class SignedRequest:
         """
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
-            # Anyone could have sent an unsigned response, so it is only good for the log.
-            raise _unsigned_refusal(status, content)
+            # Anyone could have sent an unsigned response, so it is only good for the log, and for waiting.
+            failure = _unsigned_refusal(status, content)
+            is_of_raftnode = _json(content).keys() >= {"code", "leader"}
+            failure.is_refusal = is_of_raftnode and failure.code != UNKNOWN_GROUP
+            raise failure
         peer = self._peer
         envelope = self._signer.verify_response(
             status, self._path, header, content, request=self.envelope
@@ -234,7 +260,8 @@ def _unsigned_refusal(status: int, content: bytes) -> CallFailed:
         # nginx and Caddy say this in words of their own.
         detail = "This port speaks TLS only. Call it at an https address."
     detail = detail or "something that is no raftnode's answer"
-    return CallFailed(f"http_{status}", f"answered {status}, unsigned: {detail}")
+    code = HEALING if fields.get("code") == HEALING else f"http_{status}"
+    return CallFailed(code, f"answered {status}, unsigned: {detail}")
 
 
 def describe_failure(error: OSError) -> tuple[str, str]:
@@ -364,6 +391,8 @@ async def open_stream(
 async def _ask_for_stream(
     peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
 ) -> OpenedStream:
+    if not peer.url:
+        raise CallFailed(UNREACHABLE, "its address is not known")
     # The peer's other lane may switch to another address meanwhile.
     path, url = f"{peer.path}/{lane}", urlsplit(peer.url)
     host, is_tls = url.hostname or "", url.scheme == "https"

@@ -31,13 +31,14 @@ from raftcore.messages import (
 from raftdjango.node.link.batches import OVERHEAD_BYTES, cut, decode_batch, encode_batch, size_of
 from raftdjango.node.link.client import (
     NO_STREAM,
+    UNREACHABLE,
     CallFailed,
     PostClient,
     describe_failure,
     open_stream,
 )
 from raftdjango.node.link.roster import PeerRefused
-from raftdjango.node.link.signing import SignatureRefused, frame_keys
+from raftdjango.node.link.signing import RUN_BYTES, SignatureRefused, frame_keys
 from raftdjango.node.link.stream import PeerStream
 from raftdjango.node.tasks import back_off, offload, wait_for
 from raftdjango.wire.peer_pb2 import LockMessage, MemberFacts, MemberReport
@@ -170,6 +171,10 @@ class PeerLink:
         """Describe why this node has no streams to the peer, unless the peer is merely down."""
         return "" if self.control.outgoing and self.entries.outgoing else self.peer.fault()
 
+    def reaches_another(self, boot: bytes) -> bool:
+        """Return whether a raftnode other than this one answers at the peer's address."""
+        return any(lane.reaches_another(boot) for lane in self.lanes.values())
+
     def accept_stream(self, request: Envelope, lane: str, writer: asyncio.StreamWriter) -> None:
         """Give a stream that the peer has opened to the lane that it names."""
         if lane in self.lanes:
@@ -206,6 +211,7 @@ class Lane:
         """The stream that this node has opened. Both streams carry items in both directions."""
         self.incoming: PeerStream | None = None
         """The stream that the peer has opened."""
+        self._outgoing_boot = self._incoming_boot = b""
         self._queue_bytes_max = queue_bytes_max
         self._large_bytes_max = large_bytes_max
         self._peer = peer
@@ -304,12 +310,17 @@ class Lane:
 
     # -- streams -------------------------------------------------------------------------------
 
+    def reaches_another(self, boot: bytes) -> bool:
+        """Return whether this node has a stream to another raftnode than that with this boot id."""
+        return self.outgoing is not None and boot[:RUN_BYTES] != self._outgoing_boot[:RUN_BYTES]
+
     def accept_stream(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
         """Use the stream that the peer has just opened, in place of its previous one."""
         if self.incoming is not None:
             self.incoming.end()
         there, back = frame_keys(request)
         self.incoming = self._new_stream(request.sender, (back, there))
+        self._incoming_boot = request.boot
         self.incoming.begin(writer)
         self.flush()
 
@@ -363,6 +374,9 @@ class Lane:
             return
         on_answer()
         self.outgoing = self._new_stream(opened.sender, frame_keys(opened.request))
+        self._outgoing_boot = opened.request.receiver_boot
+        if self.incoming is not None and self.reaches_another(self._incoming_boot):
+            self.incoming.end()  # The peer has restarted, or a copy got in while it was down.
         self._outgoing_ended.clear()
         self.outgoing.begin(opened.writer, opened.data)
         self.flush()
@@ -442,8 +456,9 @@ class Lane:
 
         The queue is kept if the peer's own stream can carry it. Raft repeats what is lost.
         """
+        is_refusal = True
         match error:
-            case CallFailed(code=code, detail=detail, sender=sender):
+            case CallFailed(code=code, detail=detail, sender=sender, is_refusal=is_refusal):
                 if sender is None:
                     # A proxy has answered, another program, or the peer in the wrong scheme.
                     self._peer.try_next_address(self._url)
@@ -453,12 +468,13 @@ class Lane:
                 pass
             case OSError():
                 code, detail = describe_failure(error)
+                is_refusal = code != UNREACHABLE  # A raftnode may be behind a fault of TLS.
                 self._peer.try_next_address(self._url)
             case _:
                 # The lane must survive any error, or the peer would be cut off for good.
                 logger.error("Peer %s: a batch was dropped.", self._peer.node_id, exc_info=error)
                 code, detail = "error", "a batch was dropped, see above"
-        self._peer.note_failure(self.name, code, detail, self._url)
+        self._peer.note_failure(self.name, code, detail, self._url, is_refusal=is_refusal)
         lost, self._posted = self._posted, []
         if self.incoming is None:
             lost += self._queue

@@ -24,6 +24,10 @@ class PeerRecord:
     lag: int = 0
     """The committed entries that it had not applied when its last report came."""
     round_trip_s: float | None = None
+    clock_ahead_s: float | None = None
+    """By how much this node's clock is ahead of that member's."""
+    differs_at: int = 0
+    """An index at which it has committed another entry than this node, or 0."""
     versions: dict[str, str] | None = None
 
     def last(self, kind: type[T], within_s: float = math.inf) -> T | None:

@@ -23,6 +23,7 @@ from raftdjango.node.link.client import (
 )
 from raftdjango.node.link.roster import NO_MEMBER, configured_identity
 from raftdjango.node.link.signing import SignatureRefused, Signer
+from raftdjango.node.link.whereabouts import left_addresses, why_copy
 from raftdjango.node.tasks import offload
 
 if TYPE_CHECKING:
@@ -95,7 +96,10 @@ class Caller:
         self, name: str, urls: Iterable[str], timeout_s: float, certified_host: str | None = None
     ) -> Remote:
         """Return the node of this name at one of these URLs."""
-        if not (known := [url for url in dict.fromkeys(urls) if url]):
+        if why_copy(self.settings.data_dir, self.identity.cluster):
+            raise CallFailed(UNREACHABLE, "this machine is a copy, and calls no member")
+        left = left_addresses(self.settings)
+        if not (known := [url for url in dict.fromkeys(urls) if url and url not in left]):
             raise CallFailed(UNREACHABLE, "its address is not known")
         path, ca_file = f"/raft/v1/{self.group}", self.settings.ca_file
         peer = Peer(name, known, path, ca_file=ca_file, certified_host=certified_host)

@@ -2,7 +2,7 @@
 
 Until the cluster has an id, it is identified by a digest of the group's name and the sorted
 `NODES`. The first leader appends an entry with a random id, and a node *has* the id once it has
-applied that entry. Three accidents must be impossible:
+applied that entry. Four accidents must be impossible:
 
 * Two different lists of `NODES` form two clusters that share nodes. So a node refuses a peer with
   another digest, and names both lists in the error.
@@ -13,6 +13,8 @@ applied that entry. Three accidents must be impossible:
   node that has none, and a node that has heard of an id from a member no longer tries to form a
   cluster. (If a majority is wiped at once and no survivor is reachable, it cannot know. Then
   `other_clusters.py` takes one of the two out of service when they meet.)
+* New nodes form a cluster beside one that refuses them, for its `SECRET` or its `NODES`. So a node
+  neither asks for nor gives a first vote while a peer refuses it: see `Transport.refusing`.
 
 A first member that starts late has no id either, and must still be admitted. It may *answer* the
 members of the cluster: its votes and acknowledgements are valid, because no other incarnation is
@@ -37,7 +39,7 @@ from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.system_tables.members import MemberRow
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Container, Iterable, Mapping
     from pathlib import Path
 
     from raftcore.messages import Message
@@ -125,9 +127,13 @@ class Roster:
         incarnation: bytes,
         *,
         memory: Path | None = None,
+        left: Container[str] = (),
     ) -> None:
-        """`memory` is the file that keeps what first contacts revealed across restarts."""
-        self.group = group
+        """`memory` is the file that keeps what first contacts revealed across restarts.
+
+        `left` has the addresses that must not be called: see `whereabouts.py`.
+        """
+        self.group, self._left = group, left
         self.nodes = sorted_nodes(nodes)
         self.rows = {name: MemberRow(name, url) for name, url in self.nodes}
         """The rows of the table of members by member id. Before the bootstrap, those of `NODES`."""
@@ -198,15 +204,26 @@ class Roster:
         self.revision += 1
 
     @property
+    def knows_of_cluster(self) -> bool:
+        """Whether a cluster has formed, or is about to, as far as this node knows."""
+        return bool(self.identity.cluster or self.identity.logged or self._reported_cluster)
+
+    @property
     def is_left_out(self) -> bool:
         """Whether a cluster exists to which this node does not belong, or not yet."""
         cluster_exists = bool(self._formed_otherwise or self._reported_cluster)
         return cluster_exists and not self.identity.cluster and not self.identity.logged
 
     @property
-    def is_complete(self) -> bool:
-        """Whether the cluster has an id and the incarnation of every member is bound."""
-        return bool(self.identity.cluster) and all(row.incarnation for row in self.members.values())
+    def never_ran(self) -> set[str]:
+        """The first members that neither the log nor this node has heard of."""
+        heard = {*self._incarnations, self.identity.node_id}
+        return {name for name, row in self.members.items() if not row.incarnation} - heard
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether the cluster has an id, and the log binds each member that this node has heard."""
+        return bool(self.identity.cluster) and not self.unbound()
 
     @property
     def left_out(self) -> str:
@@ -226,7 +243,8 @@ class Roster:
     def addresses(self, name: str) -> tuple[str, ...]:
         """Return a member's URLs: the one in the table of members, then the one in `NODES`."""
         stored = self.members[name].url
-        return tuple(dict.fromkeys([stored, dict(self.nodes).get(name, stored)]))
+        urls = dict.fromkeys([stored, dict(self.nodes).get(name, stored)])
+        return tuple(url for url in urls if url not in self._left)
 
     # -- what the leader proposes --------------------------------------------------------------
 

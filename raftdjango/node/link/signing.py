@@ -43,6 +43,8 @@ WINDOW = 4096
 """By how many later requests a request may be overtaken. A peer has far fewer in flight."""
 BOOTS_MAX = 64
 """The most replay windows that a node keeps. Then it draws a new boot id and drops them all."""
+RUN_BYTES = 4
+"""So much of a boot id stays then, which tells a peer that this is still the same raftnode."""
 HEADER_MAX = 2048
 
 
@@ -281,7 +283,7 @@ class Signer:
             if len(self._windows) >= BOOTS_MAX:
                 # Forgetting a window would allow replays, unless the boot id changes too.
                 self._windows.clear()
-                self.boot = os.urandom(16)
+                self.boot = self.boot[:RUN_BYTES] + os.urandom(16 - RUN_BYTES)
                 raise StaleBoot(envelope)
             self._windows[key] = ReplayWindow()
         return self._windows[key]

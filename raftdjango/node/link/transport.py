@@ -17,7 +17,7 @@ import contextlib
 import logging
 from typing import TYPE_CHECKING, Any, get_args
 
-from raftcore.messages import Message
+from raftcore.messages import Message, PreVote, RequestVote
 from raftdjango.entries import LEVEL, MemberRole, member_name
 from raftdjango.node.compat import OldPeers
 from raftdjango.node.link.batches import (
@@ -33,6 +33,7 @@ from raftdjango.node.link.lanes import ConnectionTurns, PeerLink
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NO_MEMBER, PeerRefused
 from raftdjango.node.link.signing import Signer
+from raftdjango.node.problems import CLONE
 from raftdjango.system_tables.members import MemberRow
 from raftdjango.wire.peer_pb2 import Batch, Fragment, MemberReport
 
@@ -143,6 +144,21 @@ class Transport:
         """Return how many peers answer that their settings lack this database."""
         return sum(bool(link.fault()) and link.peer.lacks_group for link in self._links.values())
 
+    def refusing(self) -> list[str]:
+        """Return the peers for which a node without a cluster waits, since they may have one."""
+        if self.roster.knows_of_cluster:
+            return []
+        return [name for name, link in self._links.items() if link.peer.refuses]
+
+    def _is_premature(self, message: Message) -> bool:
+        """Return whether a message would elect a first leader beside a cluster that may exist."""
+        if type(message) not in {PreVote, RequestVote} or self.roster.knows_of_cluster:
+            return False
+        is_untried = any(
+            not (each.admitted or each.peer.was_tried) for each in self._links.values()
+        )
+        return is_untried or bool(self.refusing())
+
     def is_admitted(self, name: str) -> bool:
         """Return whether the last machine that spoke under this name is of this cluster."""
         link = self._links.get(name)
@@ -169,7 +185,9 @@ class Transport:
             return  # Another machine has taken that member's place.
         if self.old_peers.may_be_old(name) and type(item) is not MemberReport:
             return
-        if type(item) not in _SENDER_FIELDS or self.roster.lets_out(item):
+        if type(item) not in _SENDER_FIELDS or (
+            self.roster.lets_out(item) and not self._is_premature(item)
+        ):
             link.send(item)
             self._unflushed[link] = None
 
@@ -182,7 +200,7 @@ class Transport:
 
     # -- in ------------------------------------------------------------------------------------
 
-    def admit_stream(self, sender: PeerIdentity, introduction: Batch) -> None:
+    def admit_stream(self, sender: PeerIdentity, introduction: Batch, boot: bytes) -> None:
         """Admit a peer that asks for a stream, or raise `PeerRefused`.
 
         The peer may have joined while this node was down, and may be the only node that can lead.
@@ -206,6 +224,11 @@ class Transport:
                 self.roster.set_members(rows, table.index)
                 self.on_members()
         self.admit(sender, nodes_of(introduction))
+        if (link := self._links[sender.node_id]).reaches_another(boot):
+            raise PeerRefused(
+                "copy",
+                f"This machine is a copy of {sender.node_id}, which runs at {link.peer.url}. {CLONE}",
+            )
 
     def open(self, request: Envelope, lane: str, writer: StreamWriter) -> None:
         """Take over the connection on which an admitted peer has requested a stream."""
@@ -259,7 +282,9 @@ class Transport:
             # A machine that lost its disk and joined again has forgotten its votes, so it must not
             # speak under its old member id.
             if role is None or (
-                getattr(item, role) == member and self.roster.lets_in(sender, item)
+                getattr(item, role) == member
+                and self.roster.lets_in(sender, item)
+                and not self._is_premature(item)
             ):
                 allowed.append(item)
         if allowed:

@@ -130,7 +130,7 @@ class Bootstrap(Part):
 
     async def _form(self) -> None:
         state, nodes = self._state, len(self._roster.nodes)
-        while self._is_new or not self._roster.is_complete:
+        while self._is_new or not self._roster.is_bound or self._roster.never_ran:
             self.lead()
             me = self._roster.identity
             if me.cluster or me.logged:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftcore.changes import AddLearner, Demote, Promote, Remove
@@ -29,10 +30,11 @@ from raftdjango.entries import (
 from raftdjango.node.compat import FIRST_MEMBER
 from raftdjango.node.context import Part
 from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
-from raftdjango.node.link.client import why_not_at
+from raftdjango.node.link.client import CallFailed, why_not_at
 from raftdjango.node.link.roster import JOIN_AGAIN
+from raftdjango.node.members.copied_disks import member_at
 from raftdjango.node.members.versions import differences, versions
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import CLONE, Kind
 from raftdjango.node.raft.leader_facts import leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.pending import NodeRefusal
@@ -82,18 +84,51 @@ class MembershipChanges(Part):
     async def _join(self, call: JoinCluster, machine: PeerIdentity) -> Join:
         """Admit a machine, which may replace an absent member of the same name."""
         name, request, members = machine.node_id, call.join, self._roster.members
+        if request.level <= OLD_LEVEL_MAX:
+            why = f"this machine runs {OLD_RELEASES}: install the release that the members have"
+            raise Declined(why, NOT_LET_IN)
+        if self._state.cluster_id and self._roster.is_first_member(name, machine.incarnation):
+            return await self._welcome_first_member(machine, request)
         self._check(name, machine.incarnation, request)
         former = members.get(name)
-        is_announced = request.replaces or self._is_expected(name, machine.incarnation)
-        if former is not None and former.role is not MemberRole.LEAVING and not is_announced:
-            ca_file = self._state.settings.ca_file
-            found = await offload(why_not_at, former.url, request.process, ca_file)
+        is_expected = self._is_expected(name, machine.incarnation)
+        if former is not None and former.role is not MemberRole.LEAVING and not is_expected:
+            why = await self._why_place_is_taken(former, request)
             self._check(name, machine.incarnation, request)
             if self._roster.members.get(name) != former:
-                raise Declined(f"the member {name} has changed just now", NOT_LET_IN)
-            if found:
-                raise Declined(_name_is_taken(former, found), NOT_LET_IN)
+                why = f"the member {name} has changed just now"
+            if why:
+                raise Declined(why, NOT_LET_IN)
         return Join(index=await self._admit(machine, request), versions=versions())
+
+    async def _welcome_first_member(self, machine: PeerIdentity, request: Join) -> Join:
+        """Have a first member that comes late take a copy, unless the leader's log will do.
+
+        It is a member already, so it needs no entry, and its vote counts even before the copy.
+        """
+        state, name = self._state, machine.node_id
+        facts, _ = leader_facts(state.peers, self._core.status(monotonic_ms())) or (None, 0)
+        told = [each.copy_from for each in (facts.members if facts else ()) if each.id == name]
+        has_same_nodes = machine.nodes_digest == self._roster.identity.nodes_digest
+        if request.replaces or (has_same_nodes and not any(told)):
+            raise Declined(FIRST_MEMBER, NEED_NOT_JOIN)
+        if why := self._why_level_is_too_low(request.level) or (
+            not has_same_nodes
+            and await self._why_place_is_taken(self._roster.members[name], request)
+        ):
+            raise Declined(why, NOT_LET_IN)
+        return Join(index=max([state.applied_index, *told]), versions=versions())
+
+    async def _why_place_is_taken(self, former: MemberRow, request: Join) -> str:
+        """Ask a member's address, and return why another machine may not take its place."""
+        state, name = self._state, member_name(former.node_id)
+        if not request.replaces:
+            found = await offload(why_not_at, former.url, request.process, state.settings.ca_file)
+            return found and _name_is_taken(former, found)
+        with suppress(CallFailed):  # The machine that heals may be the one at that address.
+            if await member_at(state.transport.caller(), name, former.url):
+                return f"this machine is a copy of {name}, which runs at {former.url}. {CLONE}"
+        return ""
 
     async def _admit(self, machine: PeerIdentity, request: Join) -> int:
         name, incarnation = machine.node_id, machine.incarnation
@@ -117,14 +152,8 @@ class MembershipChanges(Part):
 
     def _check(self, name: str, incarnation: bytes, request: Join) -> None:
         """Raise `Declined` if this machine cannot join now."""
-        roster, me = self._roster, member_id(name, incarnation)
-        if request.level <= OLD_LEVEL_MAX:
-            why = f"this machine runs {OLD_RELEASES}: install the release that the members have"
-        elif self._state.cluster_id and roster.is_first_member(name, incarnation):
-            why = f"{FIRST_MEMBER} once their RAFTDJANGO['NODES'] is {roster.described_members}"
-            raise Declined(why, NEED_NOT_JOIN)
-        else:
-            why = self._why_not_admitted(me, request.level, heals=bool(request.replaces))
+        me = member_id(name, incarnation)
+        why = self._why_not_admitted(me, request.level, heals=bool(request.replaces))
         if not why and request.replaces:
             why = self._why_no_successor(me, request.replaces)
         elif not why and not self._is_expected(name, incarnation):
@@ -163,8 +192,6 @@ class MembershipChanges(Part):
             return "there is no cluster yet: start its first nodes without --join"
         if why := state.problems[Kind.YIELDS] or state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]:
             return why
-        if late := [each for each, row in self._roster.members.items() if not row.incarnation]:
-            return f"machines can join once all first members have run: start {', '.join(late)}"
         if state.level < MEMBERS_LEVEL:
             return (
                 f"the cluster is of level {state.level}, and machines can join from level "
@@ -172,11 +199,8 @@ class MembershipChanges(Part):
                 "running for a few seconds. If a member has lost its DATA_DIR, the level cannot "
                 "rise: stop all raftnodes, and go on from one with manage.py raftctl recover"
             )
-        if level < state.level:
-            return (
-                f"the cluster is of level {state.level}, and the release of raftdjango on this "
-                f"machine knows {level} at most: install the one that the members have"
-            )
+        if why := self._why_level_is_too_low(level):
+            return why
         status = self._core.status(monotonic_ms())
         if joining in status.removed:
             return (
@@ -199,6 +223,14 @@ class MembershipChanges(Part):
                 "NODE_ID of its own, or stop that member if this machine is to replace it"
             )
         return ""
+
+    def _why_level_is_too_low(self, level: int) -> str:
+        if level >= self._state.level:
+            return ""
+        return (
+            f"the cluster is of level {self._state.level}, and the release of raftdjango on this "
+            f"machine knows {level} at most: install the one that the members have"
+        )
 
     def _why_no_successor(self, joining: str, replaces: bytes) -> str:
         """Return why a machine that has lost its log cannot follow its former self, or ""."""
@@ -233,7 +265,7 @@ class MembershipChanges(Part):
         if state.role is not Role.LEADER or state.stopping or state.level < MEMBERS_LEVEL:
             return
         status = self._core.status(monotonic_ms())
-        if status.membership_pending or status.transferring or not self._roster.is_complete:
+        if status.membership_pending or status.transferring or not self._roster.is_bound:
             return
         promoted, self._promoted = self._promoted, ""
         if promoted in status.membership.voters:

@@ -17,7 +17,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.raft.leader_facts import facts_of, leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import every
-from raftdjango.wire.peer_pb2 import MemberFacts
+from raftdjango.wire.peer_pb2 import MemberFacts, MemberReport
 
 if TYPE_CHECKING:
     from raftcore import Status
@@ -68,17 +68,26 @@ class Facts(Part):
         for member in facts.members:
             # The leader may not know yet that this node has installed a copy.
             is_behind = member.id == state.node_id and member.copy_from > state.applied_index
-            if is_behind and facts.term == state.term and not state.roster.is_left_out:
+            is_told = facts.term == state.term and not state.roster.is_left_out
+            if is_behind and is_told and self._has_compared(sender):
                 state.take_copy("it lacks entries that the leader has no more", member.copy_from)
         if facts.url and (known := state.roster.rows.get(sender)) and known.url != facts.url:
             self._raft.proposals.submit_own(ChangeMember(sender, facts.url))
 
+    def _has_compared(self, leader: str) -> bool:
+        """Return whether the leader has found that a copy would take no writes from this node."""
+        if (report := self._state.peers[leader].last(MemberReport)) is None:
+            return False
+        is_of_0_3 = not report.HasField("history")
+        return is_of_0_3 or report.compared_index >= self._state.history.last_index
+
     def _raise_level(self, status: Status) -> None:
         state = self._state
-        if state.level >= LEVEL or state.stopping or not state.roster.is_complete:
+        if state.level >= LEVEL or state.stopping or not state.roster.is_bound:
             return
         told = state.peers.recent(MemberFacts, LEVEL_VALID_S)
-        others = [member.id for member in status.members if member.id != state.node_id]
+        # A first member that has never run must have the level when it comes, as a new one must.
+        others = {member.id for member in status.members} - {state.node_id} - state.roster.never_ran
         common = min([LEVEL, *(told[each].level if each in told else 0 for each in others)])
         if common > state.level:
             logger.info("All members know level %d: the cluster is raised to it", common)

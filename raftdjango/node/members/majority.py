@@ -15,13 +15,12 @@ from raftcore.types import Role
 from raftdjango.entries import RESTORE_LEVEL, Compare
 from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
 from raftdjango.node.database.divergence_marker import COPIES_MAX, DivergenceMarker
-from raftdjango.node.link.calls import Declined, Resync
+from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import every
 
 if TYPE_CHECKING:
-    from raftdjango.node.context import Handlers
     from raftdjango.node.database.comparing import Digests
     from raftdjango.node.database.damage import DamageWatch
     from raftdjango.node.database.local import LocalDatabase
@@ -47,9 +46,6 @@ class MemberComparer(Comparer):
         if self._marker.differs:
             self._leave_service()
 
-    def handlers(self) -> Handlers:
-        return {**super().handlers(), Resync: self._on_resync}
-
     async def run(self) -> None:
         await asyncio.gather(super().run(), every(1.0, self._propose_if_due))
 
@@ -67,14 +63,6 @@ class MemberComparer(Comparer):
         """Take another member's copy. The group is not ready until that is installed."""
         self._state.problems[Kind.RESYNCING] = why
         self._state.take_copy(why)
-
-    async def _on_resync(self, call: Resync, caller: object) -> None:
-        if not self._state.cluster_id:
-            # The node gets a copy when it is let in, and must not wait for a second one.
-            raise Declined("it is in no cluster yet")
-        if self._state.is_alone:
-            raise Declined("there is no other member to take a copy from")
-        self.resync()
 
     async def _judge(self, index: int, mine: Digests) -> list[str] | None:
         state, theirs = self._state, []

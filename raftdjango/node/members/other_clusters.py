@@ -10,6 +10,7 @@ Nothing is stored: the state ends when the other cluster has been silent for a w
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,16 +21,19 @@ from raftdjango.entries import MemberRole
 from raftdjango.node.context import Part
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.members.precedence import (
+    UNCOUNTED,
+    count_rows,
     describe_conflict,
     describe_leaderless,
     why_precedes,
 )
 from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import every
+from raftdjango.node.tasks import every, offload
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Handlers
+    from raftdjango.node.link.signing import PeerIdentity
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
@@ -41,6 +45,7 @@ REMEMBER_S = 8.0
 """How long a verdict outlasts the other cluster's last answer. Most restarts are shorter."""
 REMEMBER_TOLD_S = 3.0
 """How long a verdict lasts that a fellow member has passed on."""
+COPY_SHOWN_S = 60.0
 
 
 class _Outcome(Enum):
@@ -71,6 +76,10 @@ class OtherClusters(Part):
         """By the id of the other cluster."""
         self._logged: dict[bytes, bool] = {}
         """Whether this cluster stays, as the log last said, by the id of the other cluster."""
+        self._counting: asyncio.Task[int] | None = None
+        """Counts the rows once for each conflict, so that later writes do not reverse a verdict."""
+        self._is_count_sure = False
+        self._met_at = 0.0
         self._asking: set[tuple[str, str]] = set()
         is_alone = bool(state.cluster_id) and state.is_alone
         self._unasked = {
@@ -99,6 +108,8 @@ class OtherClusters(Part):
                 logger.info(
                     "Group %s: the conflict with cluster %s is over.", state.name, other.hex()[:8]
                 )
+        if not self._verdicts and self._met_at + REMEMBER_S < state.now():
+            self._counting = None
         if self._waits_until < state.now():
             self._unasked.clear()
         self._publish()
@@ -112,21 +123,53 @@ class OtherClusters(Part):
                 self._asking.add((name, url))
                 state.tasks.start(self._ask(name, url, facts))
 
-    async def _answer(self, call: CompareClusters, caller: object) -> ClusterFacts:
+    async def _answer(self, call: CompareClusters, caller: PeerIdentity) -> ClusterFacts:
+        if call.cluster.url and not call.cluster.id:
+            self._on_copy(caller, call.cluster.url.rstrip("/"))
+        await self._count_if_other(call.cluster)
         self._judge(mine := self._facts(), call.cluster)
         self._publish()
         return mine
+
+    def _on_copy(self, caller: PeerIdentity, url: str) -> None:
+        """Warn of a machine that asks whether it is a copy: see `copied_disks.py`."""
+        state, member = self._state, self._roster.members.get(caller.node_id)
+        is_moving = caller.node_id != state.machine and (caller.node_id, url) in self._roster.nodes
+        if member is not None and member.incarnation == caller.incarnation and not is_moving:
+            text = f"A copy of {caller.node_id} was started as {url}, and was turned away."
+            logger.warning("Group %s: %s", state.name, text)
+            until = state.now() + COPY_SHOWN_S
+            state.problems.watch(Kind.COPIED, lambda: text if state.now() < until else "")
 
     async def _ask(self, name: str, url: str, mine: ClusterFacts) -> None:
         transport, theirs, is_old = self._state.transport, None, False
         with suppress(OSError), transport.caller().at(name, [url], ANSWER_S) as node:
             is_old = (theirs := await node.cluster_facts(mine)) is None
         transport.old_peers.on_answer(name, url, is_old=is_old)
+        if theirs is not None:
+            await self._count_if_other(theirs)
+            mine.rows = self._rows
+            self._judge(mine, theirs)
         self._asking.discard((name, url))
         self._unasked.discard(name)
-        if theirs is not None:
-            self._judge(mine, theirs)
         self._publish()
+
+    async def _count_if_other(self, theirs: ClusterFacts) -> None:
+        state = self._state
+        if not state.cluster_id or theirs.id in {b"", state.cluster_id}:
+            return
+        self._met_at = state.now()
+        # The count of a node that is behind is not that of its cluster.
+        is_stale = self._counting is not None and self._counting.done() and not self._is_count_sure
+        if self._counting is None or is_stale:
+            self._is_count_sure = self._facts().has_leader
+            self._counting = state.tasks.start(offload(count_rows, state.database))
+        await asyncio.wait([self._counting])
+
+    @property
+    def _rows(self) -> int:
+        task = self._counting
+        return task.result() if task and task.done() and not task.cancelled() else UNCOUNTED
 
     def _facts(self) -> ClusterFacts:
         state = self._state
@@ -147,6 +190,7 @@ class OtherClusters(Part):
             has_tables=state.opened.applier.state.schema_version > 0,
             wants_to_join=self._wants_to_join and len(members) == 1,
             has_leader=state.leader is not None and state.has_caught_up,
+            rows=self._rows,
             yields_to=next(passed_on, None),
         )
 
@@ -156,6 +200,8 @@ class OtherClusters(Part):
         if theirs.id == mine.id:
             if theirs.HasField("yields_to"):
                 self._note(mine, theirs.yields_to, _Outcome.TOLD_TO_YIELD)
+        elif UNCOUNTED in {mine.rows, theirs.rows}:
+            return
         elif why_precedes(theirs, mine):
             before = self._verdicts.get(theirs.id)
             # An election in the other cluster does not end the state.

@@ -8,11 +8,24 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sqlite3
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
+from raftdjango.client.local_database import connect_read_only
+from raftdjango.sql.quoting import quote
+from raftdjango.sql.schema import names
+from raftdjango.sql.virtual_tables import virtual_tables
+from raftdjango.system_tables.schema import is_project_name
+
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from raftdjango.wire.peer_pb2 import ClusterFacts
 
+UNCOUNTED = -1
+ROWS_MAX = 5_000_000
+"""Counting so many rows takes about a second. Between larger clusters the entries decide."""
 ID_BYTES = 16
 ORIGIN_BYTES = 8
 """The end of a cluster's id that `raftctl recover` passes on to the new cluster."""
@@ -37,16 +50,38 @@ def _checksum(head: bytes) -> bytes:
     return hashlib.sha256(head).digest()[:3]
 
 
+def count_rows(database: Path) -> int:
+    """Return how many rows the project has, up to `ROWS_MAX`. This blocks."""
+    rows = 0
+    with suppress(sqlite3.Error), closing(connect_read_only(database)) as connection:
+        virtual = virtual_tables(connection)
+        for table in filter(is_project_name, names(connection, "table")):
+            if table not in virtual:
+                sql = f"SELECT count(*) FROM (SELECT 1 FROM main.{quote(table)} LIMIT ?)"  # noqa: S608
+                rows += connection.execute(sql, (ROWS_MAX - rows,)).fetchone()[0]
+    return rows
+
+
 def why_precedes(first: ClusterFacts, second: ClusterFacts) -> str:
     """Return why the first cluster stays in service and not the second, or "" if it does not."""
-    # After a recovery the smaller cluster is usually the live one. Both logs have one beginning,
-    # so the longer one has more to lose.
     is_fork = first.id[-ORIGIN_BYTES:] == second.id[-ORIGIN_BYTES:]
     longer = first.applied_index - second.applied_index
+    tables = first.has_tables - second.has_tables, "only it has tables"
+    if first.HasField("rows") and second.HasField("rows"):
+        later = (recoveries(first.id) - recoveries(second.id)) * is_fork
+        rules = [
+            (later, "raftctl recover has made it from the other one"),
+            tables,
+            (first.rows - second.rows, "it has more rows"),
+        ]
+    else:  # Release 0.3 judges like this, and both sides must agree.
+        rules = [
+            tables,
+            (longer * is_fork, "it has applied more entries since raftctl recover parted the two"),
+            (len(first.names) - len(second.names), "it has more machines"),
+        ]
     for lead, why in (
-        (first.has_tables - second.has_tables, "only it has tables"),
-        (longer * is_fork, "it has applied more entries since raftctl recover parted the two"),
-        (len(first.names) - len(second.names), "it has more machines"),
+        *rules,
         (second.wants_to_join - first.wants_to_join, "the other one was started with --join"),
         (longer, "it has applied more entries"),
     ):
@@ -107,4 +142,5 @@ def _name(facts: ClusterFacts) -> str:
 
 
 def _describe(facts: ClusterFacts) -> str:
-    return f"{_name(facts)} ({', '.join(facts.names)}; {facts.applied_index} entries)"
+    size = f"{facts.rows} rows" if facts.HasField("rows") else f"{facts.applied_index} entries"
+    return f"{_name(facts)} ({', '.join(facts.names)}; {size})"

@@ -18,12 +18,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
 from raftdjango.files.durable import sync_database
 from raftdjango.node.context import Part
 from raftdjango.node.limits import AWAY_MS, LOG_COMPACT_BYTES, LOG_HELD_UP_BYTES, LOG_KEPT_BYTES
+from raftdjango.node.raft.history import save_history
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import every, offload
 
@@ -151,7 +153,10 @@ class LogCompactor(Part):
         self._raft_loop.touch()
 
     async def _compact(self, effect: Compact) -> None:
+        state = self._state
         try:
+            with suppress(OSError):  # A full disk needs the compaction more than the terms.
+                await offload(save_history, state.folder, state.history.SerializeToString())
             await offload(self._store.compact, effect.meta, effect.through)
         except LogNotCompacted as error:
             logger.warning("%s", error)

@@ -7,6 +7,7 @@ writes the log and applies committed entries, in that order.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import deque
 from typing import TYPE_CHECKING
@@ -21,6 +22,7 @@ from raftcore.effects import (
     Send,
     SendSnapshot,
 )
+from raftcore.errors import CommitContradicted
 from raftcore.types import Role
 from raftdjango.node.raft.group_commit import GroupCommit
 
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
     from raftcore.effects import Effect
     from raftcore.messages import Message
     from raftcore.types import Entry
+
+logger = logging.getLogger("raftdjango.node")
 
 HELD_SENDS_MAX = 65_536
 """The most messages that may wait for the disk. The oldest are dropped, as a network might do."""
@@ -111,6 +115,9 @@ class RaftLoop:
             return
         try:
             self.core.receive(message, monotonic_ms())
+        except CommitContradicted as error:
+            # The members' reports find out who has lost entries: see members/lost_writes.py.
+            logger.debug("A message was dropped: %s", error)
         except Exception as error:
             self._fail(error)
         self.touch()

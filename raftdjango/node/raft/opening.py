@@ -31,6 +31,8 @@ from raftdjango.node.errors import (
     StartRefused,
 )
 from raftdjango.node.link.roster import Roster
+from raftdjango.node.link.whereabouts import left_addresses
+from raftdjango.node.raft.history import read_history
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.marks import MarksFile, check_log_end, read_marks
 from raftdjango.node.raft.stuck.record import RejectionRecord
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
     from raftdjango.node.data_dir import Identity
     from raftdjango.system_tables.members import MemberRow
+    from raftdjango.wire.peer_pb2 import History
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -64,6 +67,7 @@ class OpenedGroup:
     core: RaftCore
     roster: Roster
     rejections: RejectionRecord
+    history: History
     members: tuple[MemberRow, ...]
     """The table of members when the database was opened."""
 
@@ -178,6 +182,7 @@ def _open_with_log(
             rejections=RejectionRecord(
                 group_dir, first_index=store.first_index, applied_index=applier.state.applied_index
             ),
+            history=read_history(group_dir, store, applier.state.applied_index),
             marks=_take_over_marks(database, group_dir, applier.state.applied_index),
         )
         opened.marks.note_log(store.position)
@@ -189,7 +194,12 @@ def _make_roster(settings: Settings, identity: Identity) -> Roster:
     path = settings.group_dir(identity.group) / "peers.json"
     try:
         return Roster(
-            identity.group, settings.node_id, settings.nodes, identity.incarnation, memory=path
+            identity.group,
+            settings.node_id,
+            settings.nodes,
+            identity.incarnation,
+            memory=path,
+            left=left_addresses(settings),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise LogLost(f"its file {path} cannot be read ({error})", path.parent) from error

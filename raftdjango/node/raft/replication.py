@@ -28,7 +28,7 @@ from raftdjango.node.limits import (
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.transport import Transport
 from raftdjango.node.problems import Kind
-from raftdjango.node.raft import faults
+from raftdjango.node.raft import faults, history
 from raftdjango.node.raft.compaction import LogCompactor
 from raftdjango.node.raft.leader_facts import told_by
 from raftdjango.node.raft.leadership_transfer import LeadershipTransfer
@@ -38,7 +38,7 @@ from raftdjango.node.raft.proposals.pending import SWEEP_S, NodeRefusal, Reason
 from raftdjango.node.raft.proposals.write_path import WritePath
 from raftdjango.node.raft.reads import BarrierReads, IndexReads
 from raftdjango.node.tasks import every, next_tick, offload, until
-from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage
+from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -103,7 +103,7 @@ class Replication(Part):
             persist=self._persist,
             send=state.transport.queue,
             flush=state.transport.flush,
-            apply=database.runner.put,
+            apply=self._apply,
             compact=lambda effect: self.compaction.carry_out(effect),
             on_role=self._on_role,
             on_reads=lambda outcomes: self.reads.on_outcomes(outcomes),
@@ -176,6 +176,10 @@ class Replication(Part):
         self._owner.on_persist(effect.entries)
         self.log.put(effect)
 
+    def _apply(self, entries: tuple[Entry, ...]) -> None:
+        history.extend(self._state.history, entries)
+        self._applier.put(entries)
+
     def _on_role(self, change: RoleChanged) -> None:
         state = self._state
         if (change.role, change.term, change.leader) == (state.role, state.term, state.leader):
@@ -225,6 +229,8 @@ class Replication(Part):
 
     def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
         loop = self.loop
+        if self._state.peers[sender].differs_at:
+            items = [item for item in items if type(item) is MemberReport]
         for item in items:
             if isinstance(item, Message):
                 # A follower that cannot keep up drops entries: the leader sends them again.
@@ -313,6 +319,10 @@ class Replication(Part):
         if state.core.leader is not None and not state.is_read_only:
             return ""
         calls = [f"It calls {name} {fault}" for name, fault in state.transport.faults().items()]
+        if refusing := state.transport.refusing():
+            names = " and ".join(refusing)
+            waits = f"no cluster is formed beside {names}, which refuses this node and may have one"
+            return ". ".join([f"{NO_LEADER}: {waits}", *calls])
         if calls:
             return ". ".join([NO_LEADER, *calls])
         return f"{NO_LEADER}: most likely no majority of the nodes can be reached"

@@ -8,6 +8,7 @@ from raftcore.types import Role
 from raftdjango.node.context import Context
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.link.peers import Peers
+from raftdjango.node.problems import Kind
 from raftdjango.node.raft.loop import monotonic_ms
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ class GroupState(Context):
         self.opened, self.core, self.roster = opened, opened.core, opened.roster
         self.node_id = opened.node_id
         """This node's id in Raft. For a machine that joined later, it includes the incarnation."""
-        self.peers = Peers()
+        self.peers, self.history = Peers(), opened.history
         self.applied_index = opened.applier.state.applied_index
         self.level = opened.applier.state.level
         self.term = opened.store.hard_state.current_term
@@ -76,4 +77,6 @@ class GroupState(Context):
 
     def take_copy(self, why: str, index_min: int = 1) -> None:
         """Have the database replaced with another member's copy as of `index_min` or later."""
-        self.reopen(NeedsCopy(why, max(self.applied_index, index_min, self.applied_elsewhere)))
+        # A damaged file is kept. Another would be overwritten, and the lost writes with it.
+        if self.damage or not self.problems[Kind.LOST_WRITES]:
+            self.reopen(NeedsCopy(why, max(self.applied_index, index_min, self.applied_elsewhere)))

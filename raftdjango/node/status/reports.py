@@ -15,6 +15,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.members.versions import differences
 from raftdjango.node.problems import Kind, Problem, sentence
 from raftdjango.node.status.audit_trail.files import storable, wall_time
+from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, Lateness, condition_of
 from raftdjango.node.status.readiness import why_not_ready
 from raftdjango.node.status.summary import summarize
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.node.context import Handlers
+    from raftdjango.node.members.lost_writes import LostWrites
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineFacts
@@ -47,10 +49,14 @@ class MemberReports(Part):
     """Sends this node's reports, and tells from the others' how each member is."""
 
     def __init__(
-        self, state: GroupState, machine: MachineFacts, audit_trail: AuditTrailKeeper
+        self,
+        state: GroupState,
+        machine: MachineFacts,
+        audit_trail: AuditTrailKeeper,
+        lost_writes: LostWrites,
     ) -> None:
         self._state, self._peers = state, state.peers
-        self._machine = machine
+        self._machine, self._lost_writes = machine, lost_writes
         self._audit_trail = audit_trail
         self._silent_s = silence_s(state.settings.election_timeout_ms / 1000)
         self._lateness = Lateness()
@@ -59,6 +65,7 @@ class MemberReports(Part):
         self._committed = 0
         """The highest commit index that any member has reported."""
         state.problems.watch(Kind.CERTIFICATE, machine.certificate_warning)
+        state.problems.watch(Kind.CLOCK, self._describe_clock)
 
     def handlers(self) -> Handlers:
         return {MemberReport: self._receive}
@@ -82,6 +89,8 @@ class MemberReports(Part):
         peer, report = self._peers[member], MemberReport()
         report.CopyFrom(self._own)
         report.sent_s, report.audit_trail_digest = self._state.now(), self._audit_trail.digest
+        report.wall_s = wall_time()
+        self._lost_writes.describe(member, report)
         if (theirs := peer.last(MemberReport)) is not None:
             report.echo_s = theirs.sent_s + (age_s := peer.age_s(MemberReport))
             if age_s < self._silent_s and theirs.audit_trail_digest != report.audit_trail_digest:
@@ -95,12 +104,16 @@ class MemberReports(Part):
         if peer.versions != (versions := true_versions(report.versions)):
             for difference in differences(member_name(sender), versions):
                 logger.warning("%s", difference)
-        self._committed = max(self._committed, report.commit_index)
+        self._lost_writes.on_report(sender, report)
+        # The indexes of another history say nothing of this node's lag.
+        self._committed = 0 if peer.differs_at else max(self._committed, report.commit_index)
         peer.versions, peer.heard_at, peer.gone_at = versions, now, None
         peer.lag = max(0, self._commit_index - report.applied_index)
         # After a reboot, an echo may be of the clock that this machine had before.
         if report.HasField("echo_s") and self._began <= report.echo_s <= now:
             peer.round_trip_s = now - report.echo_s
+            if report.HasField("wall_s") and peer.round_trip_s < ROUND_TRIP_S_MAX:
+                peer.clock_ahead_s = wall_time() - report.wall_s
         for member, silent_ms in report.silent_ms.items():
             if member in self._peers and self._peers[member].heard_at is None:
                 self._peers[member].heard_at = now - silent_ms / 1000
@@ -128,6 +141,11 @@ class MemberReports(Part):
         status["last_backup"] = self._audit_trail.latest("backup")
         status["last_comparison"] = self._audit_trail.latest("comparison")
         status["health"] = summarize(status)
+
+    def _describe_clock(self) -> str:
+        heard = self._peers.recent(MemberReport, self._silent_s)
+        ahead_s = {m: s for m in heard if (s := self._peers[m].clock_ahead_s) is not None}
+        return describe_wrong_clock(self._state.machine, ahead_s)
 
     def _make_own(self, status: Status, lag: int, now: float) -> MemberReport:
         state, reason = self._state, why_not_ready(self._state)

@@ -33,12 +33,18 @@ def summarize(status: Status) -> HealthStatus:
     needed = majority(len(voters))
     survives = max(0, sum(member["state"] == MemberState.UP for member in voters) - needed)
     outage = _outage(status, voters, needed)
-    problems = _distinct(_problems(members, can_commit=outage is None))
+    # These come first, since any other advice could destroy the last copy of a write.
+    lost = list(_lost_writes(status))
+    others = [each for each in members if each["id"] not in {p["member"] for p in lost}]
+    problems = _distinct(_problems(others, members, can_commit=outage is None))
+    if conflict := status.get("other_cluster"):
+        lost += [each for each in problems if conflict in each["text"]][:1]
     if outage:
-        return _health(Health.READ_ONLY, 0, _distinct([outage, *problems]))
+        return _health(Health.READ_ONLY, 0, _distinct([*lost, outage, *problems]))
     problems += map(_awaited, sorted(status.get("expected") or ()))
     if not _leaders(members):
         problems.insert(0, _problem(None, "The members are electing a leader, and writes wait."))
+    problems = _distinct([*lost, *problems])
     if problems:
         return _health(Health.DEGRADED, survives, problems)
     if survives:
@@ -116,14 +122,31 @@ def _outage(status: Status, voters: Sequence[MemberStatus], needed: int) -> Clus
     return _problem(name, **cause)
 
 
-def _problems(members: Sequence[MemberStatus], *, can_commit: bool) -> Iterator[ClusterProblem]:
-    """Yield the problems of all members, the most urgent first."""
+def _lost_writes(status: Status) -> Iterator[ClusterProblem]:
+    """Yield the problems of the members that have, or may have, writes which the cluster lacks."""
+    node, members = status.get("node"), status["members"]
+    is_outside = any(each["id"] == node and _has(each, Kind.LOST_WRITES) for each in members)
+    for member in members:
+        if _has(member, Kind.LOST_WRITES):
+            yield _problem(member["id"], **member["problems"][0])
+        elif member["id"] in status.get("other_history", ()) and not is_outside:
+            yield _problem(
+                member["id"],
+                f"{member['id']} and {node} each have writes that the other lacks.",
+                "Wipe neither. Start all raftnodes: the status then says how to save them.",
+            )
+
+
+def _problems(
+    judged: Sequence[MemberStatus], members: Sequence[MemberStatus], *, can_commit: bool
+) -> Iterator[ClusterProblem]:
+    """Yield the problems of some of the members, the most urgent first."""
 
     def urgency(member: MemberStatus) -> tuple[int, str]:
         state = member["state"]
         return URGENCY.index(state) if state in URGENCY else len(URGENCY), member["id"]
 
-    for member in sorted(members, key=urgency):
+    for member in sorted(judged, key=urgency):
         name = member["id"]
         if member["state"] == MemberState.DOWN:
             if member.get("wanted") != "leaving":

@@ -1,0 +1,66 @@
+"""What a machine remembers of its addresses, so that a copy of its disk calls nobody by mistake.
+
+    DATA_DIR/whereabouts.json   where the folder was at the last start, `NODES` then, and the
+                                addresses that the cluster has left
+    DATA_DIR/copy               the id of the cluster of which this is a copy, and a message
+
+`members/copied_disks.py` writes both.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING
+
+from raftdjango.files.durable import write_atomically
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.conf import Settings
+
+FILE, COPY_FILE = "whereabouts.json", "copy"
+
+
+@dataclass(frozen=True, slots=True)
+class Whereabouts:
+    """The contents of `whereabouts.json`."""
+
+    place: str = ""
+    """The system's boot and the folder's inode. No copy on disk has both."""
+    nodes: dict[str, str] = field(default_factory=dict)
+    left: list[str] = field(default_factory=list)
+
+    @classmethod
+    def read(cls, data_dir: Path) -> Whereabouts:
+        """Return what the last start has noted. A file that is missing or damaged says nothing."""
+        try:
+            fields = json.loads((data_dir / FILE).read_bytes())
+            return cls(str(fields["place"]), dict(fields["nodes"]), list(fields["left"]))
+        except (OSError, ValueError, KeyError, TypeError):
+            return cls()
+
+    def write(self, data_dir: Path) -> None:
+        """Replace the file durably."""
+        write_atomically(data_dir / FILE, json.dumps(asdict(self), indent=1) + "\n")
+
+
+def left_addresses(settings: Settings) -> frozenset[str]:
+    """Return the addresses that this machine must not call, although its database may have them."""
+    listed = {url.rstrip("/") for url in settings.nodes.values()}
+    return frozenset(Whereabouts.read(settings.data_dir).left) - listed
+
+
+def note_copy(data_dir: Path, cluster_id: bytes, why: str) -> None:
+    """Note durably that this folder is a copy of a member's."""
+    write_atomically(data_dir / COPY_FILE, f"{cluster_id.hex()}\n{why}\n")
+
+
+def why_copy(data_dir: Path, cluster_id: bytes) -> str:
+    """Return the noted message, or "" unless this folder is a copy that is still of that cluster."""
+    try:
+        noted, _, why = (data_dir / COPY_FILE).read_text(encoding="utf-8").partition("\n")
+    except FileNotFoundError:
+        return ""
+    return why.strip() if noted == cluster_id.hex() else ""

@@ -1,0 +1,178 @@
+"""Tells a machine that has moved from a copy of its disk, before its raftnode says anything else.
+
+Both have a member's identity, and only one of them may use it. So each start asks the address that
+the cluster knows for this member. The raftnode does not listen yet, so whoever answers there with
+its identity is the original. The verdict is noted: otherwise the copy would get in during the
+original's next restart.
+
+The original may be down. But a copy that is to become another site has none of the other members'
+addresses in `NODES`, as has a cluster whose machines have all moved. The old addresses tell the two
+apart. If they are silent, they are never called again, in case they are only out of reach.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftdjango.entries import MemberRole, member_name
+from raftdjango.node.data_dir import Identity, open_identity
+from raftdjango.node.errors import LogLost, StartRefused
+from raftdjango.node.link.calls import CompareClusters
+from raftdjango.node.link.client import HEALING, CallFailed
+from raftdjango.node.link.remote import Caller
+from raftdjango.node.link.whereabouts import Whereabouts, note_copy, why_copy
+from raftdjango.node.members.successor import survey
+from raftdjango.node.problems import CLONE
+from raftdjango.node.raft import marks
+from raftdjango.wire.peer_pb2 import ClusterFacts
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+
+    from raftdjango.conf import Settings
+    from raftdjango.system_tables.members import MemberRow
+
+ANSWER_S = 5.0
+OWN_ADDRESS_S = 1.0
+"""Every start may wait so long, since some networks drop what a machine sends to its own address."""
+
+
+class Found(NamedTuple):
+    """A raftnode of this cluster that has answered."""
+
+    incarnation: bytes
+    url: str
+    """Its address, as its own settings have it."""
+
+
+async def refuse_copy(settings: Settings, databases: Mapping[str, Path]) -> None:
+    """Raise `StartRefused` if this machine's disk is a copy of a member's that is still in use."""
+    folder, nodes = settings.data_dir, {n: url.rstrip("/") for n, url in settings.nodes.items()}
+    last, stat = Whereabouts.read(folder), folder.stat()
+    now = Whereabouts(f"{marks.boot_id().decode()} {stat.st_dev} {stat.st_ino}", nodes, last.left)
+    # All databases are on the same disks, so the first that has a cluster speaks for all.
+    for group, database in databases.items():
+        identity, rows = _as_member(settings, group, database)
+        if identity is not None:
+            caller, known = Caller.of_machine(settings, group, identity), _addresses(rows, last)
+            await _ask_for_original(caller, known.pop(settings.node_id, [settings.url]))
+            if known and not any(nodes.get(name) in urls for name, urls in known.items()):
+                left = await _leave(caller, known, is_in_place=now.place == last.place)
+                now = replace(now, left=sorted({*last.left, *left}))
+            break
+    if now.left != last.left:
+        now.write(folder)
+    elif now != last:
+        with suppress(OSError):  # A full disk must not keep the node from saying that it is full.
+            now.write(folder)
+
+
+async def member_at(
+    caller: Caller, name: str, url: str, timeout_s: float = ANSWER_S, *, own_url: str = ""
+) -> Found | None:
+    """Return this cluster's raftnode `name` if that answers at `url`.
+
+    With `own_url` it is told that a machine there may be a copy. Raise `CallFailed` if a raftnode
+    is there that is being healed, and so cannot say who it is.
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            with caller.at(name, [url], timeout_s) as node:
+                url = (await node.call(CompareClusters(ClusterFacts(url=own_url)))).url
+        identity = node.identity
+    except CallFailed as failure:
+        if failure.code == HEALING:
+            raise
+        identity = failure.sender
+    except TimeoutError:
+        return None
+    if identity is None or identity.cluster != caller.identity.cluster:
+        return None
+    return Found(identity.incarnation, url.rstrip("/"))
+
+
+def _as_member(
+    settings: Settings, group: str, database: Path
+) -> tuple[Identity | None, Sequence[MemberRow]]:
+    """Return this machine's identity in a cluster, if it has one, and the members that it knows."""
+    (applied, rows), name, folder = survey(database), settings.node_id, settings.group_dir(group)
+    if not (folder / "identity.json").exists() and not any(folder.glob("log/*")):
+        return None, ()
+    try:
+        identity = open_identity(folder, group=group, node_id=name)
+    except LogLost:  # It is about to heal, as the member that its database names.
+        own = [row for row in rows if member_name(row.node_id) == name and row.incarnation]
+        if not own:
+            return None, ()
+        identity = Identity(group, name, own[-1].incarnation)
+    identity = replace(identity, cluster_id=identity.cluster_id or applied.cluster_id or b"")
+    return identity if identity.cluster_id else None, rows
+
+
+def _addresses(rows: Sequence[MemberRow], last: Whereabouts) -> dict[str, list[str]]:
+    """Return where each member was last known to be. The database may be lost or behind."""
+    known = {
+        member_name(row.node_id): [row.url]
+        for row in rows
+        if row.role not in {MemberRole.EXPECTED, MemberRole.LEAVING}
+    }
+    for name, url in last.nodes.items():
+        if not rows or name in known:
+            known[name] = [*dict.fromkeys([*known.get(name, ()), url])]
+    return known
+
+
+async def _ask_for_original(caller: Caller, urls: Sequence[str]) -> None:
+    settings, me = caller.settings, caller.identity
+    if why := why_copy(settings.data_dir, me.cluster):
+        raise StartRefused(why)
+    for url in urls:
+        timeout_s = OWN_ADDRESS_S if url == settings.url.rstrip("/") else ANSWER_S
+        found = await _ask(caller, me.node_id, url, timeout_s)
+        if found is not None and found.incarnation == me.incarnation:
+            why = (
+                f"This machine is a copy of {me.node_id}, which runs at {url}, so its raftnode "
+                f"does not start. {CLONE} To have it take the place of {me.node_id}, stop that "
+                f"raftnode for good, run manage.py raftctl replace {me.node_id} on another member, "
+                f"move {settings.data_dir} and the database files away here, and start again."
+            )
+            note_copy(settings.data_dir, me.cluster, why)
+            raise StartRefused(why)
+
+
+async def _leave(caller: Caller, known: dict[str, list[str]], *, is_in_place: bool) -> list[str]:
+    """Return the addresses to leave, for a machine whose `NODES` has none of them."""
+    places = [(name, url) for name, urls in known.items() for url in urls]
+    if is_in_place:
+        # The machines of a cluster may get their new addresses one after the other, as for TLS.
+        asking = (member_at(caller, name, url) for name, url in places)
+        answers = await asyncio.gather(*asking, return_exceptions=True)
+        return [] if any(answers) else [url for _, url in places]
+    answers = await asyncio.gather(*(_ask(caller, name, url, ANSWER_S) for name, url in places))
+    for (name, url), found in zip(places, answers, strict=True):
+        # An old address may be another name for the new one.
+        if isinstance(found, Found) and found.url != caller.settings.nodes.get(name, "").rstrip(
+            "/"
+        ):
+            raise StartRefused(
+                f"This machine seems to be a copy of {caller.identity.node_id}, so its raftnode "
+                f"does not start: {name} of its cluster runs at {url}, and RAFTDJANGO['NODES'] has "
+                f"no other member's address. {CLONE} If it is the member itself, keep the address "
+                f"of {name} in NODES until that has moved too."
+            )
+    return [url for _, url in places]
+
+
+async def _ask(caller: Caller, name: str, url: str, timeout_s: float) -> Found | None:
+    try:
+        return await member_at(caller, name, url, timeout_s, own_url=caller.settings.url)
+    except CallFailed as failure:
+        raise StartRefused(
+            f"This machine may be a copy of {caller.identity.node_id}: a raftnode runs at {url}, "
+            f"where {name} was, and cannot say who it is while it is being healed. Start again "
+            f"when it is healed or stopped. {CLONE}"
+        ) from failure

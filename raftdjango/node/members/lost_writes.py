@@ -1,0 +1,148 @@
+"""Notices a member that has committed entries which the others have lost, and saves its database.
+
+That happens if disks of a majority go back in time. Each report has the sender's last terms, and
+its verdict on the receiver's, since only the member that is further may know enough. Members whose
+histories differ ignore each other. The one that is left without a majority leaves service, and keeps
+its database until the operator resyncs it. Nothing is stored: the next reports show it again.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from raftcore.quorum import majority
+from raftdjango.applier import copy_database, open_snapshot
+from raftdjango.entries import MemberRole, member_name
+from raftdjango.files.durable import replacing
+from raftdjango.node.context import Part
+from raftdjango.node.link.calls import Declined, Resync
+from raftdjango.node.problems import Kind
+from raftdjango.node.raft.history import first_difference
+from raftdjango.node.raft.marks import note_lost_entries
+from raftdjango.node.tasks import offload
+from raftdjango.wire.peer_pb2 import MemberReport
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.node.context import Handlers
+    from raftdjango.node.members.majority import MemberComparer
+    from raftdjango.node.raft.state import GroupState
+    from raftdjango.wire.status import Status
+
+logger = logging.getLogger("raftdjango.node")
+
+TERMS_TOLD = 4
+
+
+class LostWrites(Part):
+    """Compares this member's history with the others', and answers `raftctl resync`."""
+
+    def __init__(self, state: GroupState, comparer: MemberComparer) -> None:
+        self._state, self._comparer = state, comparer
+        self._is_saving = False
+
+    def handlers(self) -> Handlers:
+        return {Resync: self._on_resync}
+
+    def describe(self, member: str, report: MemberReport) -> None:
+        """Add this node's history to a report, and its verdict on that of the receiver."""
+        mine = self._state.history
+        report.history.last_index = mine.last_index
+        report.history.terms.extend(mine.terms[-TERMS_TOLD:])
+        if (theirs := self._state.peers[member].last(MemberReport)) is not None:
+            report.differs_at = first_difference(mine, theirs.history)
+            report.compared_index = min(mine.last_index, theirs.history.last_index)
+
+    def on_report(self, sender: str, report: MemberReport) -> None:
+        """Judge the sender's history."""
+        state, peer = self._state, self._state.peers[sender]
+        before = peer.differs_at
+        peer.differs_at = first_difference(state.history, report.history) or report.differs_at
+        if peer.differs_at and not before:
+            logger.critical(
+                "Group %s: %s and %s have committed different entries from index %d on. Was a disk "
+                "put back to a snapshot? Wipe neither, and see: manage.py raftctl status.",
+                state.name,
+                state.machine,
+                member_name(sender),
+                peer.differs_at,
+            )
+        if peer.differs_at or before:
+            self._judge()
+
+    def status(self) -> Status:
+        return {"other_history": sorted(map(member_name, self._differing()))}
+
+    async def _on_resync(self, call: Resync, caller: object) -> None:
+        state = self._state
+        if state.problems[Kind.LOST_WRITES]:
+            if not self._is_saving:
+                self._is_saving = True
+                state.tasks.start(self._save_and_resync())
+        elif not state.cluster_id:
+            # The node gets a copy when it is let in, and must not wait for a second one.
+            raise Declined("it is in no cluster yet")
+        elif state.is_alone:
+            raise Declined("there is no other member to take a copy from")
+        elif self._differing():
+            names = " and ".join(self.status()["other_history"])
+            raise Declined(f"it has other writes than {names}, and may be the only one with them")
+        else:
+            self._comparer.resync()
+
+    def _differing(self) -> dict[str, int]:
+        state = self._state
+        return {
+            member: peer.differs_at
+            for member, peer in state.peers.items()
+            if peer.differs_at and member in state.roster.rows
+        }
+
+    def _judge(self) -> None:
+        state, differing = self._state, self._differing()
+        voters = {row.node_id for row in state.roster.rows.values() if row.role is MemberRole.VOTER}
+        if len(voters - differing.keys()) >= majority(len(voters)):
+            if state.problems[Kind.LOST_WRITES]:
+                state.reopen()
+        elif differing and not state.problems[Kind.LOST_WRITES]:
+            self._leave_service()
+
+    def _leave_service(self, more: str = "") -> None:
+        state = self._state
+        alias = "" if state.name == "default" else "--database ALIAS "
+        state.problems[Kind.LOST_WRITES] = (
+            f"it has writes that the cluster has lost, from entry {min(self._differing().values())} "
+            f"on{more}. Do not wipe it. Save them on {state.machine}: manage.py raftctl backup "
+            f"{alias}FILE. On another member, bring back the missing rows of each table: manage.py "
+            f"raftctl restore {alias}FILE --missing-rows TABLE. Rows that were changed or deleted, or whose "
+            "keys were used again, stay as the cluster has them, so keep FILE. Then: manage.py "
+            f"raftctl resync {alias}{state.machine}"
+        )
+
+    async def _save_and_resync(self) -> None:
+        """Keep a copy of the database, and then join as a new member: the log is wrong too."""
+        state = self._state
+        name = f"{state.database.name}.lost-writes-{state.term}-{state.applied_index}"
+        kept = state.database.with_name(name)
+        try:
+            await offload(_save, state.database, kept)
+            note_lost_entries(state.folder)
+        except Exception as error:
+            self._is_saving = False
+            self._leave_service(f", and is not resynced because {kept} cannot be written ({error})")
+        else:
+            logger.warning(
+                "Group %s: the database with the lost writes is in %s.", state.name, kept
+            )
+            state.reopen()
+
+
+def _save(database: Path, kept: Path) -> None:
+    with replacing(kept, kept.with_name(f"{kept.name}.part")) as part:
+        part.unlink(missing_ok=True)
+        part.touch(0o600)
+        with closing(open_snapshot(database)) as source:
+            copy_database(source, part, progress=lambda done, total: None)

@@ -1,0 +1,86 @@
+"""Which leaders' entries this node has committed, also of the part of the log that is compacted.
+
+Raft gives all members one history, unless a disk is put back to a snapshot. Two members can then
+commit different entries at one index, even in terms of the same number. A leader never contradicts
+itself, so the index and the time at which each term began are enough to notice that.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from contextlib import suppress
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import DecodeError
+
+from raftdjango.files.durable import write_atomically
+from raftdjango.wire.peer_pb2 import History
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from raftcore.storage.protocol import LogReader
+    from raftcore.types import Entry
+
+FILE = "terms"
+TERMS_MAX = 10_000
+
+
+def read_history(group_dir: Path, log: LogReader, applied_index: int) -> History:
+    """Return the history up to the applied index, from the saved terms and then from the log."""
+    history, saved = History(), History()
+    with suppress(OSError, DecodeError):
+        saved = History.FromString((group_dir / FILE).read_bytes())
+    if saved.terms and saved.last_index >= log.first_index - 1:
+        history.last_index = log.first_index - 1
+        history.terms.extend(each for each in saved.terms if each.index < log.first_index)
+    elif log.snapshot is not None and log.snapshot.index == log.first_index - 1:
+        history.last_index = log.snapshot.index
+        history.terms.add(index=log.snapshot.index, term=log.snapshot.term)
+    index = log.first_index
+    while index <= applied_index:
+        extend(history, log.entries(index, index, 1))
+        index = bisect_right(range(applied_index + 1), log.term(index), lo=index, key=log.term)
+    history.last_index = applied_index
+    return history
+
+
+def extend(history: History, entries: Sequence[Entry]) -> None:
+    """Add the committed entries that follow the history."""
+    terms = history.terms
+    if not terms or entries[-1].term != terms[-1].term:
+        for entry in entries:
+            if not terms or entry.term != terms[-1].term:
+                is_first = bool(terms) or entry.index == 1
+                terms.add(index=entry.index, term=entry.term, time_ms=entry.time_ms * is_first)
+        del terms[:-TERMS_MAX]
+    history.last_index = entries[-1].index
+
+
+def save_history(group_dir: Path, encoded: bytes) -> None:
+    """Keep the terms, before the entries are compacted that show them. This blocks."""
+    write_atomically(group_dir / FILE, encoded)
+
+
+def forget_history(group_dir: Path) -> None:
+    """Remove the saved terms, because another node's copy is about to replace the database."""
+    (group_dir / FILE).unlink(missing_ok=True)
+
+
+def first_difference(one: History, other: History) -> int:
+    """Return an index at which two histories differ, or 0 if they agree as far as both know."""
+    if not one.terms or not other.terms:
+        return 0
+    first = max(one.terms[0].index, other.terms[0].index)
+    last = min(one.last_index, other.last_index)
+    begin = attrgetter("index")
+    indexes = {first}
+    for terms in (one.terms, other.terms):
+        indexes.update(map(begin, terms[bisect_right(terms, first, key=begin) :]))
+    for index in sorted(each for each in indexes if each <= last):
+        mine, theirs = (h.terms[bisect_right(h.terms, index, key=begin) - 1] for h in (one, other))
+        if mine.term != theirs.term or (mine.time_ms and theirs.time_ms and mine != theirs):
+            return index
+    return 0

@@ -1,0 +1,348 @@
+"""The next step of each problem is carried out where the problem arises, and ends in health.
+
+A case causes the problem, yields the machine that has it and words of the advice, and then does what
+the advice says.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from raftdjango.applier import EnvironmentFault
+from raftdjango.client.damage_report import report_damage
+from raftdjango.entries import Compare, Restore
+from raftdjango.node.database import damage
+from raftdjango.node.database.uploads import UploadedFiles
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.problems import Kind
+from raftdjango.node.raft import log_writer
+from raftdjango.ops.resync import resync
+from tests.node import test_stuck_entries as stuck
+from tests.node.members import change, expect, transfer, wipe
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, write
+from tests.node.replicas import not_applying
+from tests.node.test_bootstrap import run_alone, set_nodes
+from tests.node.test_copied_disks import copy_of
+from tests.node.test_lost_writes import lose_writes
+from tests.simulated_nodes import files
+from tests.simulated_nodes.clockwork import Event
+from tests.simulated_nodes.commands import run_command
+from tests.waiting import wait_until, wait_while
+
+failing = stuck.failing
+CASES = {}
+ELSEWHERE = {
+    Kind.SQLITE_LOCKED: "node/test_faults.py::test_who_keeps_the_write_lock_is_named_and_then_all_goes_on",
+    Kind.BEING_ADDED: "shards/test_cluster.py::test_the_count_grows",
+    Kind.OLD_WORKER: "cluster/test_upgrades.py::test_older_releases_are_refused_and_the_advice_works",
+    Kind.CERTIFICATE: "api/test_tls.py::test_a_renewed_certificate_is_used_and_half_a_renewal_is_not",
+}
+"""The tests for the problems that need real processes, sockets or files."""
+NOT_SHOWN = {
+    Kind.LEFT_BEHIND: "it only keeps pages from being served",
+    Kind.SUSPECT: "it only keeps copies from being given",
+    Kind.EVICTED: "the raftnode ends at once: see test_removal.py",
+}
+READ_THE_LOG = "If this lasts, read the log of its raftnode."
+
+
+def case(*kinds):
+    def register(function):
+        CASES.update({(kind, function.__name__): function for kind in kinds})
+        return function
+
+    return register
+
+
+def raftctl_resync(cluster, name):
+    timeouts = {"timeout_s": NODE_TIMEOUT_S, "copy_timeout_s": NODE_TIMEOUT_S}
+    run_command(cluster["n3"], resync, GROUP, name, **timeouts)
+
+
+@case(Kind.LOST_WRITES)
+def a_disk_is_put_back(cluster, patch):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    cluster.start("n1")
+    yield "n1", "Then: manage.py raftctl resync n1."
+    raftctl_resync(cluster, "n1")
+
+
+@case(Kind.DISK_FULL)
+def the_disk_is_full(cluster, patch):
+    free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 0
+    write(cluster, cluster.client("n1"), 1)
+    yield "n2", "Free some space there."
+    cluster["n2"].free_bytes = free
+
+
+@case(Kind.DISK_LOW)
+def the_disk_is_nearly_full(cluster, patch):
+    free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 1 << 20
+    yield "n2", "Free some space there."
+    cluster["n2"].free_bytes = free
+
+
+@case(Kind.DAMAGED)
+def the_database_is_deleted_while_no_copy_can_come(cluster, patch):
+    cluster.network.isolate("n2")
+    cluster.lose_database("n2")
+    yield "n2", READ_THE_LOG
+    wait_until(lambda: "does not give this machine a copy" in cluster.log_of("n2"), "the cause")
+    cluster.network.mend()
+
+
+@case(Kind.MAY_BE_DAMAGED)
+def a_worker_has_reported_damage_before_a_start(cluster, patch):
+    cluster.kill("n2")
+    report_damage(cluster.settings("n2").group_dir(GROUP))
+    ends = Event()
+    patch.setattr(damage, "find_damage", lambda *_, **__: ends.wait() and "")
+    cluster.start("n2")
+    yield "n2", READ_THE_LOG
+    ends.set()
+
+
+@case(Kind.STOPPING)
+def a_stop_waits_for_a_write(cluster, patch):
+    with not_applying(cluster, "n2"):
+        cluster.begin(write, cluster, cluster.client("n2"), 1)
+        wait_until(lambda: cluster.status("n2")["queues"]["proposals"], "the proposal")
+        cluster["n2"].stop()
+        yield "n2", READ_THE_LOG
+    cluster.await_end("n2")
+    cluster.start("n2")
+
+
+def stop_applying(cluster):
+    cluster["n2"].before_applying = mock.Mock(side_effect=EnvironmentFault("disk I/O error"))
+    write(cluster, cluster.client("n1"), 1)
+
+
+@case(Kind.STOPPED_APPLYING)
+def the_applier_fails_and_is_restarted(cluster, patch):
+    stop_applying(cluster)
+    yield "n2", "Mend the cause and restart its raftnode"
+    cluster["n2"].before_applying = None
+    cluster.stop("n2")
+    cluster.start("n2")
+
+
+@case(Kind.STOPPED_APPLYING)
+def the_applier_fails_and_is_resynced(cluster, patch):
+    stop_applying(cluster)
+    yield "n2", "or resync n2"
+    cluster["n2"].before_applying = None
+    raftctl_resync(cluster, "n2")
+
+
+@case(Kind.LACKS_RESTORED_FILE)
+def a_member_was_away_when_a_file_was_restored(cluster, patch):
+    patch.setattr(UploadedFiles, "find", files.found)
+    cluster.kill()
+    cluster.start().leader()
+    comes = Event()
+    cluster.network.carry_answer = lambda sender, to, answer: comes.wait() and answer
+    change(cluster, "n1", Restore(b"n2 ".ljust(files.DIGEST_BYTES)))
+    yield "n2", "It takes a copy from a member that has applied the restore."
+    comes.set()
+
+
+@case(Kind.YIELDS, Kind.OTHER_CLUSTER)
+def a_machine_has_run_alone(cluster, patch):
+    for key in (1, 2):
+        write(cluster, cluster.client("n1"), key)
+    cluster.add("n4")
+    run_alone(cluster, "n4")
+    cluster.start("n4")
+    yield "n4", "and the file of this database away, and start them again"
+    cluster.stop("n4")
+    cluster.lose_disk("n4")
+    cluster.start("n4")
+
+
+@case(Kind.ASKS_FOR_OTHER_CLUSTERS)
+def a_lone_machine_awaits_the_first_answers(cluster, patch):
+    cluster.add("n4")
+    run_alone(cluster, "n4")
+    cluster.network.isolate("n4")
+    cluster.start("n4")
+    yield "n4", READ_THE_LOG
+    cluster.await_ready("n4")
+    cluster.kill("n4")
+
+
+@case(Kind.RESYNCING)
+def a_resync_waits_for_its_copy(cluster, patch):
+    comes = Event()
+    cluster.network.carry_answer = lambda sender, to, answer: (
+        (to != "n2" or comes.wait()) and answer
+    )
+    resyncing = cluster.begin(raftctl_resync, cluster, "n2")
+    yield "n2", READ_THE_LOG
+    comes.set()
+    resyncing.result()
+
+
+@case(Kind.DIFFERS)
+def a_program_has_written_to_the_database(cluster, patch):
+    cluster.stop("n2")
+    with closing(sqlite3.connect(cluster.database("n2"))) as shell, shell:
+        shell.execute("INSERT INTO note VALUES (-1, 'by hand')")
+    cluster["n2"].settings = replace(cluster.settings("n2"), auto_resync=False)
+    cluster.start("n2").settle()
+    change(cluster, "n1", Compare())
+    yield "n2", "manage.py raftctl resync n2"
+    raftctl_resync(cluster, "n2")
+
+
+def add_replica(cluster):
+    cluster.add_replica("r1", follow="n2")
+    cluster.settle()
+
+
+@case(Kind.CANNOT_FOLLOW)
+def the_applier_of_a_replica_fails(cluster, patch):
+    add_replica(cluster)
+    cluster["r1"].before_applying = mock.Mock(side_effect=EnvironmentFault("disk I/O error"))
+    write(cluster, cluster.client("n1"), 1)
+    yield "r1", "disk I/O error"
+    cluster["r1"].before_applying = None
+    cluster.stop("r1")
+    cluster.start("r1")
+
+
+@case(Kind.NO_SOURCE)
+def a_replica_is_cut_off(cluster, patch):
+    add_replica(cluster)
+    cluster.network.isolate("r1")
+    yield "r1", "it has no source (http://n"
+    cluster.network.mend()
+
+
+@case(Kind.SOURCE_NOT_READY)
+def the_source_of_a_replica_has_no_leader(cluster, patch):
+    add_replica(cluster)
+    cluster.kill("n1", "n3")
+    yield "r1", "its source n2 is not ready: no leader is known"
+    cluster.start("n1", "n3")
+
+
+@case(Kind.DISK_HANGS)
+def a_disk_hangs(cluster, patch):
+    patch.setattr(log_writer, "LOG_INLINE_ENTRIES_MAX", 0)
+    answers = Event()
+    cluster["n2"].before_io = lambda path: path == cluster.data_dir("n2") and answers.wait()
+    write(cluster, cluster.client("n1"), 1)
+    yield "n2", "the disk has not answered"
+    answers.set()
+
+
+@case(Kind.LEFT_OUT)
+def a_new_machine_is_at_another_address(cluster, patch):
+    wipe(cluster, "n2")
+    cluster["n2"].move("http://elsewhere")
+    cluster.start("n2")
+    yield "n2", "run on a member: manage.py raftctl replace n2"
+    expect(cluster, "n2", "http://n2")
+
+
+@case(Kind.NO_LEADER)
+def the_majority_is_down(cluster, patch):
+    cluster.kill("n1", "n3")
+    yield "n2", "Start the missing raftnodes"
+    cluster.start("n1", "n3")
+
+
+@case(Kind.NOT_FORMED, Kind.PEER_FAULT)
+def the_first_machines_have_different_nodes(cluster, patch):
+    wipe(cluster, *cluster.names)
+    set_nodes(cluster, "n3", cluster.urls | {"n4": "http://n4"})
+    cluster.start()
+    yield "n2", "Make them equal on every node"
+    cluster.stop("n3")
+    set_nodes(cluster, "n3", cluster.urls)
+    cluster.start("n3")
+
+
+@case(Kind.BEHIND)
+def a_restarted_member_applies_slowly(cluster, patch):
+    cluster.kill("n2")
+    write(cluster, cluster.client("n1"), 1)
+    with not_applying(cluster, "n2"):
+        cluster.start("n2")
+        yield "n2", "still applies what was committed before it started"
+
+
+@case(Kind.STUCK_ENTRY)
+def an_entry_never_ends(cluster, patch):
+    endless = stuck.begin_statement(cluster, "n1", stuck.ENDLESS)
+    yield "n2", "If none ever will: manage.py raftctl reject."
+    stuck.stuck_entry(cluster, "n2", n1="applying", n3="applying")
+    stuck.raftctl_reject(cluster, "n2")
+    endless.result()
+
+
+@case(Kind.COPIED)
+def a_copy_of_a_disk_is_started(cluster, patch):
+    with pytest.raises(StartRefused):
+        cluster.start(copy_of(cluster, "n2"))
+    yield "n2", "manage.py raftctl clone"
+
+
+@case(Kind.CLOCK)
+def a_clock_is_wrong(cluster, patch):
+    cluster["n2"].clock_ahead_s = 600
+    yield "n2", "take their time from NTP"
+    cluster["n2"].clock_ahead_s = 0
+
+
+@case(Kind.UNREACHED)
+def two_followers_do_not_hear_each_other(cluster, patch):
+    cluster.network.cut_between("n2", "n3")
+    yield "n2", "Check the network between them."
+    cluster.network.mend()
+
+
+def has(cluster, name, kind):
+    """The status has a kind's name only if that is the reason why the node is not ready."""
+    machine = cluster[name]
+    if kind in {Kind.PEER_FAULT, Kind.UNREACHED}:
+        return cluster.status(name)["peer_faults" if kind is Kind.PEER_FAULT else "unreached"]
+    return machine.process.run(lambda: machine.node.groups[GROUP].context.problems[kind])
+
+
+@pytest.mark.parametrize(("kind", "name"), CASES, ids=lambda each: getattr(each, "name", each))
+def test_the_advice_ends_in_a_healthy_cluster(failing, cluster, monkeypatch, kind, name):
+    transfer(cluster, "n1")
+    steps = CASES[kind, name](cluster, monkeypatch)
+    machine, advice = next(steps)
+
+    def why_not_shown():
+        health = cluster.status(machine).get("health", {"problems": []})
+        shown = " ".join(f"{each['text']} {each['next_step']}" for each in health["problems"])
+        return "" if advice in shown and has(cluster, machine, kind) else shown or "no problem"
+
+    wait_while(why_not_shown, f"{machine} to advise {advice!r}")
+    assert next(steps, None) is None
+
+    def why_not_healthy():
+        summaries = (cluster.status(n).get("health", {}).get("summary") for n in cluster.running)
+        return next((f"{each}" for each in summaries if not f"{each}".startswith("Healthy")), "")
+
+    wait_while(why_not_healthy, "health")
+    cluster.assert_equal()
+
+
+def test_each_problem_has_a_case():
+    covered = {kind for kind, _ in CASES} | ELSEWHERE.keys() | NOT_SHOWN.keys()
+    assert set(Kind) - covered == set()
+    for kind, test in ELSEWHERE.items():
+        file, name = test.split("::")
+        assert f"def {name}(" in (Path(__file__).parents[1] / file).read_text(), kind

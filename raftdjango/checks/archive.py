@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage, Tags, register
+from django.core.files.storage import FileSystemStorage
 
 from raftdjango.archive.errors import ArchiveError
 from raftdjango.archive.writing import open_private_place
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
-from raftdjango.files.places import Folder
+from raftdjango.conf import group_of, replicated_aliases
+from raftdjango.files.places import FIT_PLACES, Folder, get_storage, is_alias, why_unfit
+from raftdjango.files.privacy import PUBLIC_STORAGES, way_to_privacy, why_public
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,14 +27,25 @@ if TYPE_CHECKING:
 def check_archive(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Check that the archive's place is private, without calling a storage (E018, W005)."""
+    """Check that the archive's place is private and fit, without calling it (E018, W005, W006)."""
     if not (where := LenientSettings().valid.get("ARCHIVE")):
         return []
+    hint = "Name a private folder by its absolute path, or an alias of its own in STORAGES."
     try:
+        storage = get_storage(where) if is_alias(where) else FileSystemStorage(where)
+        if why_public(storage) and where not in PUBLIC_STORAGES:
+            hint = way_to_privacy(storage)
         place = open_private_place(where)
     except ArchiveError as refusal:
-        hint = "Name a private folder by its absolute path, or an alias of its own in STORAGES."
         return [error("E018", f"RAFTDJANGO['ARCHIVE'] cannot be used. {refusal}", hint)]
+    for alias in replicated_aliases():
+        # A database that is named "media" has a folder of that name in the archive.
+        with suppress(AttributeError):  # Its OPTIONS are wrong, which another check reports.
+            if why := why_public(storage, group_of(alias)):
+                message = f"RAFTDJANGO['ARCHIVE'] cannot be used. For {alias!r} it {why}."
+                return [error("E018", message, way_to_privacy(storage))]
+    if why := why_unfit(storage):
+        return [warning("W006", f"RAFTDJANGO['ARCHIVE'] is not safe: {why}.", FIT_PLACES)]
     if isinstance(place, Folder) and not (
         os.path.isdir(place.root) and os.access(place.root, os.W_OK)  # noqa: PTH112
     ):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import posixpath
 import time
 from abc import ABC, abstractmethod
 from contextlib import contextmanager, suppress
@@ -35,6 +36,14 @@ CHUNK_BYTES = 1024 * 1024
 PRIVATE_MODE = 0o600
 ABANDONED_S = 24 * 3600
 """An unfinished file that has not grown for so long was left by a process that was killed."""
+_UNFIT_BACKENDS = {
+    "storages.backends.apache_libcloud": "lists no folders",
+    "storages.backends.dropbox": "lists only the first files of a large folder",
+    "storages.backends.ftp": "shows unfinished files, and lets two writers mix theirs",
+    "storages.backends.sftpstorage": "shows unfinished files, and lets two writers mix theirs",
+}
+"""All backends of django-storages but those for S3, Google Cloud Storage and Azure."""
+FIT_PLACES = "Use a folder, which may be mounted, or a bucket of S3, Google Cloud Storage or Azure."
 
 
 class PlaceError(Exception):
@@ -203,7 +212,8 @@ class InStorage(Place):
     def drafting(self, name: str) -> Iterator[str]:
         """Yield the name under which to save a file that has `name` when the block has ended.
 
-        It is another name if the storage can rename files.
+        It is another name if the storage can rename files. Raise `FileExistsError` if `name` is
+        taken by then.
         """
         yield name
 
@@ -212,8 +222,13 @@ class InStorage(Place):
             folders, files = self._storage.listdir(folder)
         except FileNotFoundError:
             return [], []
-        # Azure's storage lists all files below a folder, by their whole paths.
-        paths = [name.removeprefix(f"{folder}/").partition("/") for name in files]
+        # Azure's storage lists all files below a folder, by their whole paths in the container.
+        location = getattr(self._storage, "location", "")
+        prefix = posixpath.normpath(f"{location}/{folder}").lstrip("./") + "/"
+        paths = [
+            name.removeprefix(prefix if name.startswith(prefix) else f"{folder}/").partition("/")
+            for name in files
+        ]
         return (
             sorted({*folders, *(name for name, slash, _ in paths if slash)}),
             [name for name, slash, _ in paths if not slash],
@@ -247,9 +262,19 @@ class InLocalStorage(InStorage):
     @contextmanager
     def drafting(self, name: str) -> Iterator[str]:
         """Yield another name, and rename the file in the end."""
-        part, path = f"{name}.{uuid4().hex[:8]}.part", self._storage.path
-        with replacing(Path(path(name)), Path(path(part))):
-            yield part
+        draft = f"{name}.{uuid4().hex[:8]}.part"
+        path, part = Path(self._storage.path(name)), Path(self._storage.path(draft))
+        try:
+            yield draft
+            try:
+                path.hardlink_to(part)  # Unlike renaming, this never replaces a file.
+            except OSError:
+                if os.path.lexists(path):
+                    raise FileExistsError(name) from None
+                part.rename(path)  # The file system has no links.
+        finally:
+            part.unlink(missing_ok=True)
+        sync_folder(path.parent)
 
     def _save(self, name: str, file: _Upload) -> str:
         self._storage.file_permissions_mode = self._mode
@@ -313,6 +338,14 @@ def get_storage(alias: str) -> Storage:
     except Exception as error:
         why = f"{error}".rstrip(".")
         raise PlaceError(f"The storage {alias} cannot be used: {why}.") from error
+
+
+def why_unfit(storage: Storage) -> str:
+    """Return why copies of data are not safe in this kind of storage, or an empty string."""
+    for kind in type(storage).__mro__:
+        if flaw := _UNFIT_BACKENDS.get(kind.__module__):
+            return f"{kind.__name__} {flaw}"
+    return ""
 
 
 def _file_mode(alias: str) -> int:

@@ -65,17 +65,17 @@ class S3Server(Server):
             "location": "site",
         }
 
-    def storage(self) -> Any:
+    def storage(self, **options: Any) -> Any:
         from storages.backends.s3 import S3Storage
 
-        return S3Storage(**self.options)
+        return S3Storage(**self.options | options)
 
-    def make_bucket(self) -> None:
+    def make_bucket(self, name: str = BUCKET) -> None:
         """Wait until the server works, and make the bucket."""
         from botocore.exceptions import BotoCoreError, ClientError
 
         self.wait()
-        bucket = self.storage().bucket
+        bucket = self.storage(bucket_name=name).bucket
 
         def works() -> bool:
             try:

@@ -114,8 +114,8 @@ class Bucket(Storage):
 
     max_memory_size = 0
 
-    def __init__(self, bucket_name: Path, location: str = "", default_acl: str = "") -> None:
-        self.bucket_name, self.location, self.default_acl = bucket_name, location, default_acl
+    def __init__(self, bucket_name: Path) -> None:
+        self.bucket_name = bucket_name
 
     def _save(self, name: str, content: Any) -> str:
         with (self.bucket_name / name).open("wb") as file:
@@ -156,16 +156,6 @@ def test_a_folder_that_visitors_see_gets_no_backup(settings: Any, folder: Path, 
         assert find_storage("new"), "earlier backups can still be restored"
 
 
-def test_a_bucket_that_visitors_see_gets_no_backup(settings: Any, folder: Path) -> None:
-    add_storage(settings, "default", bucket_name=folder)
-    for options in ({}, {"location": "backups", "default_acl": "public-read"}):
-        add_storage(settings, "new", bucket_name=folder, **options)
-        with pytest.raises(CommandRefused, match="private location"):
-            find_private_storage("new")
-    add_storage(settings, "new", bucket_name=folder, location="backups")
-    assert find_private_storage("new")
-
-
 @pytest.mark.parametrize(
     ("options", "mode"), [({}, 0o600), ({"file_permissions_mode": 0o640}, 0o640)]
 )
@@ -204,6 +194,27 @@ def test_a_failed_upload_spares_the_backup_of_another_machine(
     with pytest.raises(CommandRefused):
         upload(find_storage("new"), "a", folder / "file", another_is_first, quiet)
     assert (folder / "a").read_bytes() == b"theirs"
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_folder_keeps_the_first_of_two_backups(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool
+) -> None:
+    link = Path.hardlink_to
+
+    def another_is_first(path: Path, target: Path) -> None:
+        if path.name == "a":
+            path.write_bytes(b"theirs")
+        if not has_links:
+            raise OSError(errno.EPERM, "Operation not permitted")
+        link(path, target)
+
+    monkeypatch.setattr(Path, "hardlink_to", another_is_first)
+    with pytest.raises(CommandRefused, match="there already"):
+        upload(find_storage("backups"), "a", folder / "file", quiet, quiet)
+    upload(find_storage("backups"), "b", folder / "file", quiet, quiet)
+    found = {path.name: path.read_bytes() for path in (folder / "there").iterdir()}
+    assert found == {"a": b"theirs", "b": CONTENT}
 
 
 def test_memory_does_not_grow_with_the_file(settings: Any, folder: Path) -> None:

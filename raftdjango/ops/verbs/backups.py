@@ -16,12 +16,23 @@ from django.utils.translation import gettext_lazy as _
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.backends.sqlite3.replication import catch_up
+from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of
+from raftdjango.files.places import FIT_PLACES, get_storage, why_unfit
 from raftdjango.files.progress import no_progress
 from raftdjango.ops.as_of import find_moment, now_ms, refuse_earlier_cluster
 from raftdjango.ops.audit_trail import note_backup
 from raftdjango.ops.backup import back_up, backup_order, check_not_diverged
-from raftdjango.ops.backup_storage import check_name_unused, find_private_storage, upload
+from raftdjango.ops.backup_storage import (
+    NameTaken,
+    check_name_unused,
+    check_private_path,
+    check_sealed,
+    find_private_storage,
+    find_storage,
+    seal,
+    upload,
+)
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.history.reading import HistoryReader
 from raftdjango.ops.history.summary import summarize
@@ -44,6 +55,7 @@ from raftdjango.sql.schema import fold_case
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from raftdjango.files.places import InStorage
     from raftdjango.ops.overview import Overview
     from raftdjango.ops.verbs.operation import Offer
 
@@ -161,10 +173,22 @@ class Backup(FileOperation):
 
     def run(self) -> None:
         self.check_usage()
-        if self.options.all:
-            self._back_up_all()
-            return
-        self._back_up()
+        if (storage := self.options.storage) is not None:
+            find_storage(storage)
+            if (why := why_unfit(get_storage(storage))) and self.options.verbosity >= 1:
+                self.dialog.warn(f"The storage {storage} is not safe: {why}. {FIT_PLACES}")
+        try:
+            if self.options.all:
+                self._back_up_all()
+            else:
+                self._back_up_one()
+        except KeyboardInterrupt:
+            if storage is None:
+                raise
+            raise CommandRefused("Interrupted. A backup that was sent whole stays there.") from None
+
+    def _back_up_one(self) -> None:
+        self._back_up(self._find_target())
         if not self.dialog.is_stdout_taken:
             self.dialog.report(self.result)
         others = len(self.aliases) - 1
@@ -178,35 +202,54 @@ class Backup(FileOperation):
         """Back up each database that can be, and then fail if one could not."""
         folder, failures = Path(self.options.file), []
         if self.options.storage is None:
+            check_private_path(folder)
             try:
                 folder.mkdir(mode=0o700, exist_ok=True)
             except OSError as error:
                 raise CommandRefused(f"{folder} cannot be the backups' folder: {error}.") from error
-        for part in self.for_each(backup_order(), str(folder)):
+
+        @contextmanager
+        def noting_failure(alias: str) -> Iterator[None]:
             try:
-                part._back_up()
+                yield
             except (CommandRefused, ArchiveError) as refusal:
-                failures.append(f"Database {part.alias} is not backed up: {refusal}")
-            else:
-                self.result[part.alias] = part.result
+                failures.append(f"Database {alias} is not backed up: {refusal}")
+
+        # All names are tried first: a file that appears later is another machine's, and as new.
+        ready = {}
+        for part in self.for_each(self.aliases, str(folder)):
+            with noting_failure(part.alias):
+                ready[part.alias] = part, part._find_target()
+        for alias in filter(ready.__contains__, backup_order()):
+            part, target = ready[alias]
+            with noting_failure(alias):
+                part._back_up(target)
+                self.result[alias] = part.result
         self.dialog.report(self.result)
         if failures:
             raise CommandRefused("\n".join(failures))
 
-    def _back_up(self) -> None:
+    def _find_target(self) -> InStorage | None:
+        """Refuse a place that cannot take the backup. Return it if it is a storage."""
+        file, storage = self.options.file, self.options.storage
+        if storage is not None:
+            check_name_unused(target := find_private_storage(storage, file), file)
+            return target
+        if file != STANDARD_OUTPUT:
+            check_private_path(Path(file))
+        elif sys.stdout.isatty():
+            raise CommandRefused(
+                "This would write the database to your terminal. Name a file, or add > FILE."
+            )
+        return None
+
+    def _back_up(self, target: InStorage | None) -> None:
         """Write a backup to a local file, to a storage, or to standard output."""
         alias, options, step = self.alias, self.options, self.dialog.step
         file, storage = options.file, options.storage
         to_stdout = self.dialog.is_stdout_taken = storage is None and file == STANDARD_OUTPUT
         to_local_file = storage is None and not to_stdout
         replaces = to_local_file and Path(file).exists()
-        target = find_private_storage(storage) if storage is not None else None
-        if target is not None:
-            check_name_unused(target, file)
-        elif to_stdout and sys.stdout.isatty():
-            raise CommandRefused(
-                "This would write the database to your terminal. Name a file, or add > FILE."
-            )
         # SQLite can only write to a file, so other targets need a temporary one.
         with nullcontext() if to_local_file else scratch() as folder:
             path = Path(file) if folder is None else folder / database_path(alias).name
@@ -218,7 +261,8 @@ class Backup(FileOperation):
                 index = back_up(database_path(alias), path, step("Copying"))
             size = path.stat().st_size
             if target is not None:
-                file = upload(target, file, path, step("Sending"), step("Checking"))
+                if (file := self._send(target, path, index)) is None:
+                    return
             elif to_stdout:
                 with path.open("rb") as backup:
                     shutil.copyfileobj(backup, sys.stdout.buffer)
@@ -231,6 +275,25 @@ class Backup(FileOperation):
                 f"{file}: the database as of index {index:,}, {format_size(size)}, checked."
                 + (" It has replaced the earlier file of that name." if replaces else "")
             )
+
+    def _send(self, target: InStorage, path: Path, index: int) -> str | None:
+        """Return the name of the stored backup, or None if another machine's has taken its place."""
+        file, step = self.options.file, self.dialog.step
+        if self.options.as_of:
+            subject = f"{self.alias} {self.result['as_of']['timeline']} {index}"
+        else:
+            state = local_state(database_path(self.alias))
+            subject = f"{self.alias} {state and state.cluster_id!r}"
+        seal(path, subject)
+        try:
+            return upload(target, file, path, step("Sending"), step("Checking"))
+        except NameTaken:
+            size = check_sealed(target, file, subject, step("Checking the other machine's backup"))
+        self.result.update(file=file, index=None, bytes=size, replaced=False)
+        self.dialog.say(
+            f"{file}: another machine has just made this backup, {format_size(size)}, checked."
+        )
+        return None
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:

@@ -340,6 +340,22 @@ def test_the_advice_ends_in_a_healthy_cluster(failing, cluster, monkeypatch, kin
     cluster.assert_equal()
 
 
+def test_the_graver_problem_comes_first(cluster):
+    cluster.kill("n2")
+    write(cluster, cluster.client("n1"), 1)
+    with not_applying(cluster, "n2"):
+        cluster.start("n2")
+        cluster["n3"].before_applying = mock.Mock(side_effect=EnvironmentFault("disk I/O error"))
+        write(cluster, cluster.client("n1"), 2)
+
+        def members():
+            problems = cluster.status("n1")["health"]["problems"]
+            return [each["member"] for each in problems if "is not ready" in each["text"]]
+
+        wait_until(lambda: len(members()) == 2, "both problems")
+        assert members() == ["n3", "n2"]
+
+
 def test_each_problem_has_a_case():
     covered = {kind for kind, _ in CASES} | ELSEWHERE.keys() | NOT_SHOWN.keys()
     assert set(Kind) - covered == set()

@@ -142,9 +142,10 @@ def _problems(
 ) -> Iterator[ClusterProblem]:
     """Yield the problems of some of the members, the most urgent first."""
 
-    def urgency(member: MemberStatus) -> tuple[int, str]:
-        state = member["state"]
-        return URGENCY.index(state) if state in URGENCY else len(URGENCY), member["id"]
+    def urgency(member: MemberStatus) -> tuple[int, int, str]:
+        state, kind = member["state"], next((k for k in Kind if _has(member, k)), None)
+        place = URGENCY.index(state) if state in URGENCY else len(URGENCY)
+        return place, len(Kind) if kind is None else kind.value, member["id"]
 
     for member in sorted(judged, key=urgency):
         name = member["id"]

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from raftdjango.client.lost_database import note_database
 from raftdjango.entries import LEVEL
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartRefused
@@ -210,3 +211,30 @@ def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
     await_reason(cluster, "which was not recovered from this replica's")
     assert cluster.rows("r1") == [*FIRST, (2, "note 2")]
     swap_disk(cluster, old)
+
+
+def test_a_copy_with_another_sites_settings_calls_no_member_that_it_remembers(cluster):
+    """The other site has the same secret and the same names."""
+    nodes = {"n1": "http://s1"}
+    cluster.add("s1", node_id="n1", nodes=nodes)
+    copy = cluster.add_replica("s2", follow="s1", start=False, node_id="r1", nodes=nodes)
+    cluster.stop("r1")
+    shutil.copytree(cluster["r1"].folder, copy.folder, dirs_exist_ok=True)
+    note_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
+    cluster.start("r1", "s1", "s2").pass_time(10)
+    write(cluster, cluster.client("n1"), 2)
+    with pytest.raises(ClusterUnavailable, match="http://s1: it belongs to cluster"):
+        write(cluster, cluster.client("s2"), 3)
+    assert cluster.rows("s2") == FIRST
+    assert cluster.status("n1")["replicas"]["count"] == 1
+    cluster.kill("s1", "s2")
+
+
+def test_it_finds_a_member_that_only_its_database_names(cluster):
+    cluster.add("n2", joins=True)
+    cluster.add("n3", joins=True)
+    cluster.start("n2", "n3")
+    wait_until(lambda: sum(row["voter"] for row in cluster.status("n1")["members"]) == 3, "votes")
+    cluster.settle()
+    cluster.kill("n1", "r1")
+    cluster.start("r1").await_ready("r1")

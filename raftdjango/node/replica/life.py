@@ -29,7 +29,7 @@ from raftdjango.node.tasks import Tasks, every, until
 from raftdjango.wire.replica_pb2 import SourceFacts
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
+    from collections.abc import Awaitable, Mapping, Sequence
 
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.node.context import Handlers
@@ -47,7 +47,7 @@ class Replica(LifeCycle):
     def __init__(self, state: ReplicaState, follow: Sequence[str], url: str) -> None:
         """`url` is where other replicas reach this one, or "" if it feeds none."""
         super().__init__(state)
-        self._state = state
+        self._state, self._follow = state, follow
         self._relay = Relay(state, self.status)
         self._follower = Follower(state, self._relay, self)
         self.tree = TreeExchange(state.machine, url, follow, self._tree_facts, self._follower)
@@ -186,5 +186,14 @@ class Replica(LifeCycle):
             applied_index=0 if state.need else state.applied_index,
             first_index=self._tail.first_index,
             problem=problem if state.fault or state.must_reopen.is_set() else "",
-            members=state.members or state.settings.nodes,
+            members=self._members_to_ask(),
         )
+
+    def _members_to_ask(self) -> Mapping[str, str]:
+        """Return the members that the database has, if the settings name one of them.
+
+        Otherwise this may be a copy of another site's replica, which must not find its way back.
+        """
+        members, nodes = self._state.members, self._state.settings.nodes
+        named = {url.rstrip("/") for url in (*nodes.values(), *self._follow)}
+        return nodes if named.isdisjoint(members.values()) else members

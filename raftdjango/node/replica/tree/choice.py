@@ -59,7 +59,7 @@ class Facts(NamedTuple):
     problem: str
     """Why it cannot feed others, as words that follow its name, or ""."""
     members: Mapping[str, str]
-    """The URLs of the members by name, as its database has them."""
+    """The URLs of the members by name, to ask until a node has named them."""
 
 
 class Flaws(NamedTuple):

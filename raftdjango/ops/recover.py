@@ -141,14 +141,15 @@ def _answers(name: str, address: str) -> bool:
 
 
 @contextmanager
-def node_stopped() -> Iterator[None]:
+def node_stopped(why_not: str = "") -> Iterator[None]:
     """Lock the data directory so that no raftnode can start. Refuse if one is running."""
     lock = DataDirLock(get_settings().data_dir)
     try:
         lock.acquire()
     except StartRefused as refusal:
         raise CommandRefused(
-            gettext(
+            why_not
+            or gettext(
                 "Nothing was changed, since the raftnode of this machine is running (or another "
                 "raftctl recover is). Look whether the cluster has a leader: manage.py raftctl "
                 "status. If it has one, there is nothing to recover. If most machines are gone "
@@ -168,7 +169,7 @@ def recover(surviving: SurvivingState) -> Path | None:
     """
     settings, group = get_settings(), group_of(surviving.alias)
     try:
-        _apply_whole_log(settings.group_dir(group), surviving.database)
+        apply_whole_log(settings.group_dir(group), surviving.database)
         return start_new_cluster(settings, group, surviving.database)
     except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
         raise CommandRefused(
@@ -226,7 +227,7 @@ def _open_log(folder: Path) -> WriteAheadLog:
         ) from error
 
 
-def _apply_whole_log(group_dir: Path, database: Path) -> None:
+def apply_whole_log(group_dir: Path, database: Path, uploads_in: Path | None = None) -> None:
     """Apply all entries of the log to the database, even those that may not have been committed.
 
     This machine can no longer tell which entries were committed, and any of them may be a write
@@ -237,7 +238,7 @@ def _apply_whole_log(group_dir: Path, database: Path) -> None:
     with closing(_open_log(group_dir / "log")) as log, closing(open_database(database)) as live:
         applier = Applier(live)
         applier.prepare()
-        applier.find_file = UploadedFiles(group_dir, database).find
+        applier.find_file = UploadedFiles(uploads_in or group_dir, database).find
         applier.gate = Gate(
             rejections_in(log, max(applier.state.applied_index, log.first_index - 1))
         )

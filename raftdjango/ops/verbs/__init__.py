@@ -6,6 +6,7 @@ To add one, subclass `Operation` in the file of its subject, and list it here.
 from __future__ import annotations
 
 from raftdjango.ops.verbs.backups import Backup, History
+from raftdjango.ops.verbs.cloning import Clone
 from raftdjango.ops.verbs.health import ShowMembers, ShowStatus
 from raftdjango.ops.verbs.machine import Systemd, Vacuum
 from raftdjango.ops.verbs.members import Add, Promote, Remove, Replace, Transfer
@@ -16,7 +17,7 @@ from raftdjango.ops.verbs.restoring import Adopt, Restore
 OPERATIONS: tuple[type[Operation], ...] = (
     *(ShowStatus, ShowMembers),
     *(Add, Remove, Replace, Promote, Transfer),
-    *(Backup, Restore, Adopt, History),
+    *(Backup, Restore, Adopt, Clone, History),
     *(Verify, Resync, Reject, Vacuum, Recover, Systemd),
 )
 """In the order of `raftctl --help`."""

@@ -1,0 +1,125 @@
+"""The operation that makes a site of its own, such as staging, from another site's data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftdjango.applier import remove_database
+from raftdjango.client.replica_marker import is_replica
+from raftdjango.conf import get_settings
+from raftdjango.ops import clone
+from raftdjango.ops.audit_trail import note
+from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.recover import node_stopped
+from raftdjango.ops.times import parse_index
+from raftdjango.ops.verbs.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE
+from raftdjango.ops.verbs.operation import YES, Argument
+from raftdjango.ops.verbs.restoring import Restore
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+RUNS = (
+    "Nothing was changed, since the raftnode of this machine is running (or another raftctl is). "
+    "If this machine is to leave its site for a new one, stop the raftnode and run this again."
+)
+
+
+class Clone(Restore):
+    """It finds its backups as `restore` does."""
+
+    verb = "clone"
+    help = "make a site of its own, such as staging, from copied disks, a backup or an archive"
+    description = (
+        "Makes this machine one of a new site, with a new identity and the rows of another site. "
+        "Run the same command on each machine of the new site, while its raftnode is stopped. It "
+        "covers all databases, and keeps the files that it replaces."
+    )
+    arguments = (
+        Argument(
+            "file",
+            nargs="?",
+            help="a backup, or the folder that backup --all wrote (default: this machine's files)",
+        ),
+        Argument(
+            "--first",
+            metavar="ID",
+            help="the machine that gives the others the data (default: the lowest id in NODES)",
+        ),
+        *(AS_OF, ARCHIVE, TIMELINE, STORAGE, YES),
+    )
+    works_on_replica = True
+    after_interrupt = "Run the command again: it finishes what was begun."
+
+    def run(self) -> None:
+        options, settings, dialog = self.options, get_settings(), self.dialog
+        me, first = settings.node_id, options.first or min(settings.nodes)
+        self._check_options(first)
+        with node_stopped(RUNS), clone.work_folder() as folder:
+            copies = {alias: clone.find_copy(alias) for alias in self.aliases}
+            if old_urls := clone.check_is_apart(copies, is_first=me == first):
+                dialog.say(f"This machine has files of the site at {', '.join(old_urls)}.")
+            if me == first:
+                new = self._make_databases(copies, folder)
+                dialog.say(f"{me} begins the new site with these rows.")
+            else:
+                new = {}
+                dialog.say(
+                    f"{me} will get all data from {first}, so run this command there too. If only "
+                    "another machine has the data, name that on each machine with --first."
+                )
+            dialog.confirm(f"Set the files of {me} aside, and make it a machine of a new site?")
+            kept = clone.replace_files(new)
+            for alias in new:
+                note(alias, "restore", f"This site was cloned from another one, on {me}.")
+        dialog.report({"first": first, "databases": self.result, "kept": list(map(str, kept))})
+        for path in kept:
+            dialog.say(f"Kept: {path}. Delete it when all is well.")
+        follow = "" if me in settings.nodes else f" --follow {settings.nodes[first]}"
+        dialog.say(f"Now start the raftnode: manage.py raftnode{follow}")
+
+    def _check_options(self, first: str) -> None:
+        options, settings = self.options, get_settings()
+        if options.database or (options.file and options.as_of):
+            raise WrongUsage("A site is cloned whole: name one backup or moment, and no database.")
+        if first not in settings.nodes:
+            raise WrongUsage(f"--first must be one of NODES: {', '.join(sorted(settings.nodes))}.")
+        if settings.node_id not in settings.nodes and not is_replica(settings.data_dir):
+            raise CommandRefused(
+                f"Nothing was changed, since {settings.node_id} is not in RAFTDJANGO['NODES'], and "
+                "its files are no replica's. Correct NODES or NODE_ID."
+            )
+        local = Path(options.file) if options.file and options.storage is None else None
+        is_for_one = options.timeline or parse_index(options.as_of or "") is not None
+        if len(self.aliases) > 1 and (is_for_one or (local and local.is_file())):
+            raise WrongUsage(
+                "A file, a timeline or a log index is of one database, and the project has "
+                "several. Name a time, or a folder with ALIAS.sqlite3 for each, as it is written "
+                "by: manage.py raftctl backup FOLDER --all"
+            )
+        options.all = False
+        self.check_usage()
+        options.all = len(self.aliases) > 1 or bool(local and local.is_dir())
+
+    def _make_databases(self, copies: Mapping[str, Path | None], folder: Path) -> dict[str, Path]:
+        options, dialog, new = self.options, self.dialog, {}
+        if not (is_named := options.file or options.as_of):
+            clone.check_has_data(copies)
+        for part in self.for_each(self.aliases, options.file):
+            alias, checking = part.alias, dialog.step("Checking the file")
+            part.options.file = part.options.file if options.all else options.file
+            self.result[alias] = part.result
+            if is_named:
+                with part._source() as source:
+                    new[alias] = clone.make_database(alias, source, folder, checking)
+            else:
+                source = folder / f"copy of {alias}"
+                if why := clone.read_copy(alias, copies[alias], source, dialog.step("Copying")):
+                    dialog.warn(f"The last writes to {alias} may be missing: {why}.")
+                new[alias] = clone.make_database(alias, source, folder, checking)
+                remove_database(source)
+            name = part._name() if is_named else copies[alias] or "nothing, since it is new"
+            part.result["source"] = str(name)
+            dialog.say(f"The database {alias} gets the rows of {name}.")
+        return new

@@ -36,7 +36,7 @@ class Clone(Restore):
         "Run the same command on each machine of the new site, while its raftnode is stopped. It "
         "covers all databases, and keeps the files that it replaces."
     )
-    arguments = (
+    arguments = (  # type: ignore[assignment]
         Argument(
             "file",
             nargs="?",

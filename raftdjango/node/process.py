@@ -17,6 +17,7 @@ from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
+from raftdjango.node.link.whereabouts import BEING_CLONED, why_copy
 from raftdjango.node.resources import keep_temporary_files_in
 from raftdjango.node.tasks import Tasks
 
@@ -57,6 +58,8 @@ class Node(Process, ABC, Generic[Role]):
         try:
             self._check_files()
             self._lock.acquire()
+            if why := why_copy(settings.data_dir, BEING_CLONED):
+                raise StartRefused(why)
             if owns_process:
                 keep_temporary_files_in(settings.data_dir)
             await self._check_identity()

@@ -99,7 +99,7 @@ def adopt_in_place(alias: str, progress: Progress) -> Adopted:
         version = _data_version(live)
         prepare_file(database, work / "prepared", alias, progress, is_open=True)
         connections[alias].close()
-        _make_cluster_database(work / "new", work / "prepared", live, group)
+        make_cluster_database(work / "new", work / "prepared", live, group)
         _lock_others_out(live, database, version)
         original = _keep_original(file, database)
         old_log = start_new_cluster(settings, group, work / "new")
@@ -127,9 +127,7 @@ def _data_version(live: sqlite3.Connection) -> int:
     return int(live.execute("PRAGMA data_version").fetchone()[0])
 
 
-def _make_cluster_database(
-    path: Path, prepared: Path, live: sqlite3.Connection, group: str
-) -> None:
+def make_cluster_database(path: Path, prepared: Path, live: sqlite3.Connection, group: str) -> None:
     """Make the database that a new cluster has after it has restored the prepared file."""
     with closing(_connect(path)) as empty:
         match_pages(live, empty)

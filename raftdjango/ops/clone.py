@@ -38,11 +38,12 @@ from raftdjango.files.durable import sync_folder, write_atomically
 from raftdjango.models import LockPlace
 from raftdjango.node.data_dir import Identity, open_identity
 from raftdjango.node.database.aside import is_lost, set_database_aside
+from raftdjango.node.link import whereabouts
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.members.successor import survey
 from raftdjango.ops.adopt import prepare_file
-from raftdjango.ops.adopt_in_place import _make_cluster_database
+from raftdjango.ops.adopt_in_place import make_cluster_database
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.recover import (
     BUSY_TIMEOUT_S,
@@ -61,9 +62,7 @@ if TYPE_CHECKING:
     from raftdjango.files.progress import Progress
 
 KEPT = "before-clone"
-COPY_FILE, WHEREABOUTS_FILE = "copy", "whereabouts.json"
-INTERRUPTED = "interrupted\nraftctl clone was interrupted on this machine. Run it again.\n"
-"""What `COPY_FILE` says while the files are replaced, so that a raftnode can say it."""
+INTERRUPTED = "raftctl clone was interrupted on this machine. Run it again."
 UNDER_WAY = (LockPlace._meta.db_table, "raft_outbox")
 """The tables of locks that the other site's processes hold, and of tasks that it sends itself."""
 
@@ -177,7 +176,7 @@ def make_database(alias: str, source: Path, folder: Path, progress: Progress) ->
     with editing_copy(prepared) as copy:
         copy.executescript("".join(f"DELETE FROM {t};" for t in UNDER_WAY if has_table(copy, t)))
     with closing(sqlite3.connect(":memory:")) as pages:
-        _make_cluster_database(new, prepared, pages, group_of(alias))
+        make_cluster_database(new, prepared, pages, group_of(alias))
     remove_database(prepared)
     return new
 
@@ -189,9 +188,9 @@ def replace_files(new: Mapping[str, Path]) -> list[Path]:
     is_member = settings.node_id in settings.nodes
     old = {settings.group_dir(group_of(alias)) for alias in aliases}
     old |= {each.parent for each in data_dir.glob("*/identity.json")}
-    old |= {data_dir / WHEREABOUTS_FILE, *[data_dir / replica_marker.FILE] * is_member}
+    old |= {data_dir / whereabouts.FILE, *[data_dir / replica_marker.FILE] * is_member}
     kept: list[Path | None] = []
-    write_atomically(data_dir / COPY_FILE, INTERRUPTED)
+    whereabouts.note_copy(data_dir, whereabouts.BEING_CLONED, INTERRUPTED)
     if present := sorted(filter(os.path.lexists, old)):
         (folder := data_dir / f"_{label}").mkdir(mode=0o700)
         for path in present:
@@ -205,7 +204,7 @@ def replace_files(new: Mapping[str, Path]) -> list[Path]:
         elif is_member:
             _await_cluster(group_of(alias))
     kept += [_replace_database(database_path(alias), new.get(alias), label) for alias in aliases]
-    (data_dir / COPY_FILE).unlink()
+    (data_dir / whereabouts.COPY_FILE).unlink()
     sync_folder(data_dir)
     return list(filter(None, kept))
 

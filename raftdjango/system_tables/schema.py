@@ -174,11 +174,11 @@ def stored_outcome(
     return (decode_verdict(rows[0][0]), rows[0][1]) if rows else None
 
 
-def proposal_at(connection: sqlite3.Connection, index: int) -> bytes:
-    """Return the id of the proposal whose stored outcome has this log index, or else b""."""
-    sql = f"SELECT proposal_id FROM main.{OUTCOME} WHERE log_index = ?"
-    rows = fetch_all(connection, sql, (index,))
-    return bytes(rows[0][0]) if rows else b""
+def last_proposal(connection: sqlite3.Connection) -> tuple[int, bytes]:
+    """Return the log index and the proposal id of the last stored outcome, or else 0 and b""."""
+    sql = f"SELECT log_index, proposal_id FROM main.{OUTCOME} ORDER BY log_index DESC LIMIT 1"
+    rows = fetch_all(connection, sql)
+    return (rows[0][0], bytes(rows[0][1])) if rows else (0, b"")
 
 
 def project_tables_and_views(connection: sqlite3.Connection) -> list[str]:

@@ -48,16 +48,18 @@ class Position(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., cluster_ms: _Optional[int] = ...) -> None: ...
 
 class Follow(_message.Message):
-    __slots__ = ("name", "after", "shown_index", "mark")
+    __slots__ = ("name", "after", "shown_index", "mark", "mark_index")
     NAME_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     SHOWN_INDEX_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
+    MARK_INDEX_FIELD_NUMBER: _ClassVar[int]
     name: str
     after: Position
     shown_index: int
     mark: bytes
-    def __init__(self, name: _Optional[str] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., shown_index: _Optional[int] = ..., mark: _Optional[bytes] = ...) -> None: ...
+    mark_index: int
+    def __init__(self, name: _Optional[str] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., shown_index: _Optional[int] = ..., mark: _Optional[bytes] = ..., mark_index: _Optional[int] = ...) -> None: ...
 
 class Entries(_message.Message):
     __slots__ = ("after", "entries")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import shutil
 import sqlite3
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
@@ -188,7 +188,6 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
         each: copy_disk(cluster, each.replace("s", "n"), each, nodes) for each in STAGING[:2]
     }
     machine, marker = machines[name], cluster.data_dir(name) / "copy"
-    old_ids = {cluster.status("n1", group)["cluster_id"] for group in GROUPS}
     images = {}
 
     def keep_image(path) -> None:
@@ -204,11 +203,8 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
     for image in images.values():
         shutil.rmtree(machine.folder)
         image.rename(machine.folder)
-        if any(cluster.data_dir(name).glob("_before-clone-*/*")):
-            with suppress(StartRefused):
-                cluster.start(name)
-                assert not {cluster.status(name, each)["cluster_id"] for each in GROUPS} & old_ids
-            cluster.kill(name)
+        with pytest.raises(StartRefused, match="raftctl clone was interrupted"):
+            cluster.start(name)
         run_clone(cluster, name)
         assert not marker.exists()
         if name == "s1":

@@ -165,14 +165,20 @@ def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
     assert kept_keys(cluster) == [1, *undone]
 
 
+@pytest.mark.parametrize("elects", [False, True], ids=["last", "before an election"])
 @pytest.mark.parametrize("restarts", [True, False], ids=["restarted", "cut off"])
-def test_another_write_at_the_same_index_term_and_time_is_noticed(cluster, tmp_path, restarts):
+def test_another_write_at_the_same_index_term_and_time_is_noticed(
+    cluster, tmp_path, restarts, elects
+):
     """Cluster time stands still while no member runs, so the same times come again."""
 
     def write_at(time_ms: int, key: int) -> list:
         while (left_ms := time_ms - cluster.client("n1").cluster_time_ms()) > 0:
             cluster.pass_time(max(left_ms / 2000, 0.0001))
         write(cluster, cluster.client("n1"), key)
+        if elects:  # The entry of a new leader has no proposal id.
+            cluster.stop("n1")
+            cluster.start("n1").await_ready("n1")
         return cluster.rows("n1", "SELECT * FROM raftdjango_state")
 
     cluster.loop.wakes_s = 1e-6  # No thread delays a write into the next millisecond.

@@ -4,7 +4,7 @@
                                 addresses that the cluster has left
     DATA_DIR/copy               the id of the cluster of which this is a copy, and a message
 
-`members/copied_disks.py` writes both.
+`members/copied_disks.py` writes both. While `raftctl clone` replaces the files, `copy` says that.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
 
 FILE, COPY_FILE = "whereabouts.json", "copy"
+BEING_CLONED = b"being cloned"
+"""What `COPY_FILE` has in place of a cluster's id until `raftctl clone` has finished."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from raftdjango.node.errors import NeedsCopy, StartRefused
 from raftdjango.node.replica.applied import position_of
 from raftdjango.sql.integrity import describe, may_be_damage
 from raftdjango.system_tables.members import read_members
-from raftdjango.system_tables.schema import AppliedState, proposal_at, read_state
+from raftdjango.system_tables.schema import AppliedState, last_proposal, read_state
 from raftdjango.wire.replica_pb2 import Position
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class ReplicaDatabase(LocalDatabase):
                 connection = on_error.enter_context(closing(open_database(state.database)))
                 applied = read_state(connection) or AppliedState()
                 index = applied.applied_index
-                self.mark = proposal_at(connection, index) if index else b""
+                self.mark = last_proposal(connection) if index else (0, b"")
                 """What tells `received` from another entry at its position: see `Follow.mark`."""
             except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
                 if not may_be_damage(error):
@@ -92,10 +92,11 @@ class ReplicaDatabase(LocalDatabase):
         if not entries or self._state.must_reopen.is_set():
             return
         for each in entries:
+            if each.command:
+                self.mark = each.index, each.command[:MARK_BYTES]
             if each.rejection:
                 self.applier.gate.reject(each.index, each.rejection)
         self.received = position_of(entries[-1])
-        self.mark = (entries[-1].command or b"")[:MARK_BYTES]
         self._unapplied += entries
         self.runner.put([_log_entry(each) for each in entries])
 

@@ -185,7 +185,8 @@ class Follower(Part):
         if database is None or state.must_reopen.is_set():
             return
         if not self._admitted.done():
-            follow = Follow(name=state.machine, after=database.received, mark=database.mark)
+            follow = Follow(name=state.machine, after=database.received)
+            follow.mark_index, follow.mark = database.mark
             link.send(Frame(follow=follow))
             await link.wait_for(self._admitted)
         if link.ended.done():

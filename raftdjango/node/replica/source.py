@@ -230,9 +230,9 @@ class Downlink(Channel):
         self.on_clear()
 
     def _has_another_command(self, follow: Follow) -> bool:
-        """Return whether the replica's last entry is known to be another proposal on this node."""
+        """Return whether the replica's last command is known to be another proposal on this node."""
         try:
-            entries = self._source.entries.read(follow.after.index - 1) if follow.mark else []
+            entries = self._source.entries.read(follow.mark_index - 1) if follow.mark_index else []
         except FeedGap:
             return False
         return bool(entries) and follow.mark not in (entries[0].command or b"")

@@ -93,7 +93,7 @@ def group_of_request(request: Request) -> Group:
 def verify(request: HttpRequest, signing: Transport | Source) -> Envelope:
     """Check the request's `Authorization: Raft ...` header against its path and body.
 
-    Return the header's fields, or raise `SignatureRefused`.
+    Return the header's fields, or raise `SignatureRefused`. Only the event loop may call this.
     """
     header = request.META.get("HTTP_AUTHORIZATION", "")
     if not header.startswith(SIGNED):
@@ -111,7 +111,9 @@ class PeerAuthentication(BaseAuthentication):
         http_request = request._request
         if not http_request.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNED):
             return None
-        envelope = verify(http_request, group_of_request(request).state.transport)
+        server: HttpServer = http_request.META[REQUEST_KEY]
+        transport = group_of_request(request).state.transport
+        envelope = server.on_loop(lambda: verify(http_request, transport))
         return PeerUser(envelope.sender.node_id), envelope
 
     def authenticate_header(self, request: Request) -> str:

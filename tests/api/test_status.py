@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import base64
+import threading
 from typing import Any
 
 import pytest
 import requests
 from django.contrib.auth.models import User
 
+from raftdjango.node.link.signing import Signer
 from tests.api.callers import Caller, refusal, with_node
 from tests.api.nodes import Node
 from tests.waiting import TIMEOUT_S
@@ -109,6 +111,30 @@ class TestFacts:
             assert response.json() == self.FACTS
 
         with_node(scenario)
+
+    def test_a_signature_is_verified_on_the_event_loop(self, monkeypatch: Any) -> None:
+        """The record of the requests that were seen has no lock."""
+        threads, verify = [], Signer.verify_request
+
+        def noting(*arguments: Any) -> Any:
+            threads.append(threading.current_thread())
+            return verify(*arguments)
+
+        def scenario(n2: Node, n1: Caller) -> None:
+            n2.group.facts = self.FACTS
+            path, boot = "/raft/v1/default/status", n2.transport.signer.boot
+            header, _ = n1.signer.sign_request(
+                "GET", path, b"", sender=n1.identity, receiver="n2", boot=boot
+            )
+            first, again = (
+                requests.get(n2.url + path, headers={"Authorization": header}, timeout=TIMEOUT_S)
+                for _ in range(2)
+            )
+            assert (first.status_code, refusal(again)) == (200, (409, "replayed"))
+
+        monkeypatch.setattr(Signer, "verify_request", noting)
+        with_node(scenario)
+        assert set(threads) == {threading.current_thread()}
 
     def test_without_a_secret_loopback_may_look(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:

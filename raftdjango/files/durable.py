@@ -6,6 +6,8 @@ import os
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from raftdjango.files.modes import private
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
@@ -31,9 +33,12 @@ def replacing(path: Path, part: Path, *, sync: bool = True) -> Iterator[Path]:
 
 
 def write_atomically(path: Path, content: str | bytes, *, sync: bool = True) -> None:
-    """Replace a small file, as `replacing()` does."""
-    with replacing(path, path.with_suffix(".new"), sync=sync) as part:
-        part.write_bytes(content.encode() if isinstance(content, str) else content)
+    """Replace a small file by a private one, as `replacing()` does."""
+    with (
+        replacing(path, path.with_suffix(".new"), sync=sync) as part,
+        open(part, "wb", opener=private) as file,
+    ):
+        file.write(content.encode() if isinstance(content, str) else content)
 
 
 def sync_file(path: Path) -> None:

@@ -6,6 +6,8 @@ import hashlib
 import os
 from typing import TYPE_CHECKING
 
+from raftdjango.files.modes import private
+
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -33,7 +35,7 @@ class IncomingFile:
         self.path, self.size, self.digest = path, size, digest
         self.received = self._synced = 0
         self._sum = hashlib.sha256()
-        path.write_bytes(b"")
+        open(path, "wb", opener=private).close()
 
     @property
     def is_complete(self) -> bool:

@@ -6,6 +6,7 @@ This is the first step of `raftctl adopt`, and of `raftctl restore`, which is th
 
 from __future__ import annotations
 
+import shlex
 import sqlite3
 from contextlib import closing, contextmanager
 from functools import partial
@@ -21,6 +22,7 @@ from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
+from raftdjango.files.modes import PRIVATE
 from raftdjango.files.space import shortage
 from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.errors import CommandRefused
@@ -83,6 +85,7 @@ def _copy(
     # Closing any descriptor of a file releases SQLite's locks on it.
     is_compressed = not is_open and check_kind(source)
     remove_database(path)
+    path.touch(PRIVATE)
     if is_compressed:
         with path.open("wb") as file:
             for data in unpack(source, progress):
@@ -94,7 +97,7 @@ def _copy(
         check_space(source.stat().st_size)
         with closing(connect_read_only(source)) as original:
             copy_database(original, path, progress=progress, pause_s=0)
-    check_and_make_ordinary(path, from_outside=True)
+    check_and_make_ordinary(path)
 
 
 @contextmanager
@@ -108,6 +111,7 @@ def _refusing(source: Path) -> Iterator[None]:
                 "machine whose database is intact: manage.py raftctl backup FILE."
             )
             % {"path": source, "wrong": damage}
+            + _how_to_rebuild(f"{damage}")
         ) from damage
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         raise CommandRefused(
@@ -117,6 +121,20 @@ def _refusing(source: Path) -> Iterator[None]:
             )
             % {"path": source, "error": describe(error) if may_be_damage(error) else error}
         ) from error
+
+
+def _how_to_rebuild(finding: str) -> str:
+    """Return how to save a file whose index differs from its table, or "" for other damage."""
+    index = finding.partition(" index ")[2]
+    if not index or finding.startswith("non-unique"):
+        return ""
+    program = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2])"
+    command = f'python -c "{program}" FILE {shlex.quote(f"REINDEX {quote(index)}")}'
+    return gettext(
+        " If there is no other, keep a copy of this one, and rebuild the index in the uncompressed "
+        "file. Then look at the table's rows, since the damage may be in one of them:\n"
+        "    %(command)s"
+    ) % {"command": command}
 
 
 def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import sqlite3
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -17,6 +16,7 @@ from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.files.durable import replacing
+from raftdjango.files.modes import PRIVATE, pass_on_rights
 from raftdjango.files.space import shortage
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary
@@ -88,12 +88,10 @@ def writing_backup(target: Path, size: int) -> Iterator[Path]:
     remove_database(part)
     try:
         with replacing(target, part):
-            if target.exists():  # The backup is as private as the file that it replaces.
-                part.touch(0o600)
+            part.touch(PRIVATE, exist_ok=False)
             yield part
             check_and_make_ordinary(part)
-            with suppress(FileNotFoundError):
-                shutil.copymode(target, part)
+            pass_on_rights(target, part)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         if may_be_damage(error):
             raise DamagedCopy(describe(error)) from error

@@ -44,7 +44,7 @@ OTHER_KINDS = {
     ),
     rb"(\xef\xbb\xbf)?\s*(--|/\*|(?i:PRAGMA|BEGIN|CREATE|INSERT|DROP)\b)": gettext_lazy(
         "it is an SQL dump. Let SQLite execute it in a new database, and name that: python -c "
-        "\"import sqlite3, sys; sqlite3.connect('new.sqlite3')"
+        "\"import os, sqlite3, sys; os.umask(0o077); sqlite3.connect('new.sqlite3')"
         '.executescript(sys.stdin.buffer.read().decode())" < UNCOMPRESSED_DUMP'
     ),
     rb'\s*\[?\s*\{\s*"model"|- model:|.*?<django-objects': gettext_lazy(

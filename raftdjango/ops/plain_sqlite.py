@@ -26,10 +26,10 @@ class DamagedCopy(Exception):
     """A copy of a database is damaged. The message is SQLite's finding."""
 
 
-def check_and_make_ordinary(path: Path, *, from_outside: bool = False) -> None:
-    """Make a copy ordinary, or raise `DamagedCopy`. `from_outside` is as for `find_damage()`."""
+def check_and_make_ordinary(path: Path) -> None:
+    """Make a copy ordinary, or raise `DamagedCopy`."""
     with editing_copy(path) as copy:
-        if damage := find_damage(copy, from_outside=from_outside):
+        if damage := find_damage(copy):
             raise DamagedCopy(damage)
         make_ordinary(copy)
 

@@ -123,6 +123,7 @@ def test_the_start_finds_a_damaged_database(cluster, notes, harm):
     (kept,) = kept_files(await_healing(cluster, "n2"))
     assert kept.read_bytes() == damaged
     assert database.stat().st_mode & 0o777 == 0o640
+    assert kept.stat().st_mode & 0o777 == 0o600
     notes.assert_everywhere()
 
 

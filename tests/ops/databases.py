@@ -7,6 +7,8 @@ from contextlib import closing
 from pathlib import Path
 
 from raftdjango.applier import Applier, open_database
+from raftdjango.sql.quoting import quote
+from tests.harness import damage
 
 SCHEMA = """
 CREATE TABLE shop_item (id integer NOT NULL PRIMARY KEY AUTOINCREMENT, name text NOT NULL, stock integer);
@@ -21,6 +23,14 @@ def stock_database(path: Path, more: str = "") -> Path:
     """Create a database as Django's own backend would, and run the SQL `more` in it."""
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(SCHEMA + more)
+    return path
+
+
+def with_a_changed_index(path: Path, index: str = "by_name") -> Path:
+    """Create a database in which one byte of an index is wrong."""
+    stock_database(path, f"CREATE INDEX {quote(index)} ON shop_item (name);")
+    start = (damage.root_page(path, index) - 1) * 4096
+    damage.write_at(path, path.read_bytes().index(b"pen", start), b"t")
     return path
 
 

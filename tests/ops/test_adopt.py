@@ -14,14 +14,15 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import pytest
 from django.db import connections
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
-from raftdjango.ops.adopt import prepare_file
+from raftdjango.ops.adopt import copy_file, prepare_file
 from raftdjango.ops.errors import CommandRefused
-from tests.ops.databases import cluster_database, rows, stock_database
+from tests.ops.databases import cluster_database, rows, stock_database, with_a_changed_index
 
 
 @pytest.fixture(autouse=True)
@@ -124,6 +125,7 @@ def test_the_advice_for_a_dump_works(tmp_path: Path) -> None:
     _, option, code, *_ = shlex.split(refusal(tmp_path / "dump").partition("name that: ")[2])
     with (tmp_path / "dump").open() as dump:
         subprocess.run([sys.executable, option, code], stdin=dump, cwd=tmp_path, check=True)
+    assert (tmp_path / "new.sqlite3").stat().st_mode & 0o077 == 0
     prepare_file(tmp_path / "new.sqlite3", tmp_path / "new", "default", quiet)
     assert rows(tmp_path / "new", "SELECT name FROM shop_item") == [("é\r\n",)] * 2
 
@@ -175,6 +177,25 @@ def test_a_damaged_file(tmp_path: Path) -> None:
     content[4096:4196] = bytes(100)
     source.write_bytes(content)
     assert "is damaged" in refusal(source)
+
+
+@pytest.mark.parametrize("index", ["by_name", """it's "$odd" index x"""])
+def test_a_changed_index_is_refused_and_the_advice_works(tmp_path: Path, index: str) -> None:
+    source = with_a_changed_index(tmp_path / "db", index)
+    message = refusal(source)
+    assert f"is damaged: row 1 missing from index {index}. " in message
+    command = message.splitlines()[-1].replace("python", sys.executable).replace("FILE", "db")
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    prepare_file(source, tmp_path / "new", "default", quiet)
+    assert rows(tmp_path / "new", "SELECT id FROM shop_item WHERE name = 'pen'") == [(1,)]
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_no_rows_come_back_from_a_file_with_a_changed_index(tmp_path: Path, pack: Any) -> None:
+    (tmp_path / "packed").write_bytes(pack(with_a_changed_index(tmp_path / "db").read_bytes()))
+    with pytest.raises(CommandRefused, match="missing from index"):
+        copy_file(tmp_path / "packed", tmp_path / "new", quiet)
+    assert (tmp_path / "new").stat().st_mode & 0o077 == 0
 
 
 def test_a_schema_that_is_damaged_beyond_utf8_is_refused_in_words(tmp_path: Path) -> None:

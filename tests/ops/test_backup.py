@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -134,6 +135,37 @@ def test_an_earlier_file_stays_until_the_new_one_is_checked(database: Path, tmp_
     back_up(database, target, quiet)
     assert rows(target, "SELECT id FROM shop_item") == [(1,), (2,)]
     assert target.stat().st_mode & 0o777 == 0o640
+
+
+def test_a_backup_is_private_from_its_first_byte(database: Path, tmp_path: Path) -> None:
+    modes, umask = set(), os.umask(0)
+    try:
+        back_up(
+            database,
+            tmp_path / "copy",
+            lambda *_: modes.update(each.stat().st_mode & 0o777 for each in tmp_path.glob("copy*")),
+        )
+    finally:
+        os.umask(umask)
+    assert modes == {0o600} == {(tmp_path / "copy").stat().st_mode & 0o777}
+
+
+def test_a_backup_is_for_the_group_of_the_one_before_or_for_none(
+    database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target = stock_database(tmp_path / "copy")
+    target.chmod(0o640)
+    group = 4711 if os.geteuid() == 0 else max([os.getegid(), *os.getgroups()])
+    os.chown(target, -1, group)
+    back_up(database, target, quiet)
+    assert (target.stat().st_gid, target.stat().st_mode & 0o777) == (group, 0o640)
+
+    def refuse(*arguments: object) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr(os, "chown", refuse)
+    back_up(database, target, quiet)
+    assert target.stat().st_mode & 0o777 == (0o640 if target.stat().st_gid == group else 0o600)
 
 
 def test_a_database_with_a_log_is_not_replaced(database: Path, tmp_path: Path) -> None:

@@ -7,12 +7,12 @@ and the latest, `*.damaged-2`. Files are only renamed, which needs no space and 
 from __future__ import annotations
 
 import os
-import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import remove_database
 from raftdjango.files.durable import sync_folder
+from raftdjango.files.modes import PRIVATE, pass_on_rights
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -48,9 +48,11 @@ def set_database_aside(database: Path, label: str = "damaged") -> Path | None:
     for end in ("-wal", "-shm", "-journal"):
         _beside(database, end).unlink(missing_ok=True)
     if kept is not None and kept.exists():
-        # The new database is as private as the old one.
-        database.touch(0o600)
-        shutil.copymode(kept, database)
+        database.touch(PRIVATE)
+        pass_on_rights(kept, database)
+    for path in (kept, _beside(kept, "-wal")) if kept else ():
+        with suppress(OSError):  # It may be missing, or another user's.
+            path.chmod(PRIVATE)
     sync_folder(database.parent)
     return kept
 

@@ -23,11 +23,18 @@ import zlib
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from raftdjango.client.on_demand_files import FileLock, claim
 from raftdjango.client.replica_marker import is_replica
 from raftdjango.files.durable import sync_folder, write_atomically
+from raftdjango.node.database_lock import DatabaseLock
 from raftdjango.node.errors import LogLost, StartRefused
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftdjango.conf import Settings
 
 ENDED = "ended"
 FORMAT = 1
@@ -60,6 +67,7 @@ class DataDirLock:
         self._takes_over = takes_over
         self._claim: FileLock | None = None
         self._descriptor = -1
+        self._databases: list[DatabaseLock] = []
 
     def acquire(self) -> None:
         """Take the lock, or raise `DataDirTaken` naming the process that holds it."""
@@ -86,11 +94,18 @@ class DataDirLock:
         self._descriptor = descriptor
         (self._path.parent / ENDED).unlink(missing_ok=True)
 
+    def add_databases(self, settings: Settings, databases: Iterable[Path]) -> None:
+        """After `acquire`, also keep other nodes out of these files, or raise `DatabaseTaken`."""
+        for database in databases:
+            self._databases.append(DatabaseLock(database, settings))
+
     def release(self, why: str = "") -> None:
         """Release the lock, and leave `why` the raftnode failed for `raftctl status` to show.
 
         The file is not removed, because two processes could then lock two different files.
         """
+        while self._databases:  # First, so that the next holder of this lock finds them free.
+            self._databases.pop().release()
         if self._descriptor >= 0:
             if why:
                 with suppress(OSError):  # Most likely the disk is full.

@@ -16,6 +16,7 @@ from raftdjango.files.durable import sync_database, write_atomically
 from raftdjango.files.permissions import first_inaccessible, this_user, why_inaccessible
 from raftdjango.node.data_dir import check_is_no_replica, check_socket_path
 from raftdjango.node.database.aside import is_lost
+from raftdjango.node.database_lock import lock_path
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartRefused
 from raftdjango.node.link.http.address import check_address
 from raftdjango.node.link.http.tls import ServerCertificate
@@ -53,6 +54,7 @@ def check_rights(group_dir: Path, database: Path) -> None:
     log = group_dir / "log"
     files = [group_dir.parent / "lock", group_dir, log, log / "lock"]
     files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
+    files.append(lock_path(database))
     for path in files:
         if place := first_inaccessible(path, to_make=True):
             me = this_user()

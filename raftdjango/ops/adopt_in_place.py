@@ -31,6 +31,7 @@ from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import LEVEL, Command, FormCluster, RaiseLevel, Restore, encode_command
 from raftdjango.files.durable import replacing
+from raftdjango.files.modes import create_private, private
 from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX
 from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.database.aside import is_lost
@@ -86,6 +87,7 @@ def adopt_in_place(alias: str, progress: Progress) -> Adopted:
         lock = DataDirLock(settings.data_dir)
         lock.acquire()
         stack.callback(lock.release)
+        lock.add_databases(settings, [database])
         if not needs_adopting(alias):
             raise CommandRefused(gettext("Another command has just adopted the database."))
         check_logs(settings, [group])
@@ -131,6 +133,7 @@ def _make_cluster_database(
     path: Path, prepared: Path, live: sqlite3.Connection, group: str
 ) -> None:
     """Make the database that a new cluster has after it has restored the prepared file."""
+    create_private(path)
     with closing(_connect(path)) as empty:
         match_pages(live, empty)
     # `start_new_cluster` will put in the cluster's id and its member.
@@ -187,8 +190,8 @@ def _keep_original(file: BufferedReader, database: Path) -> Path:
                 if _digest(earlier) == _digest(file):
                     return kept
     part = database.with_name(f"{database.name}.before.part")
-    with replacing(kept, part), part.open("wb") as copy:
-        shutil.copymode(database, part)
+    part.unlink(missing_ok=True)
+    with replacing(kept, part), open(part, "xb", opener=private) as copy:
         file.seek(0)
         shutil.copyfileobj(file, copy)
     return kept

@@ -62,13 +62,14 @@ def vacuum(alias: str) -> Vacuumed:
             )
         ) from refusal
     try:
+        lock.add_databases(get_settings(), [path])
         keep_temporary_files_in(data_dir)
         with closing(open_database(path, timeout_s=READERS_S)) as connection:
             return _rebuild(connection, [data_dir, path.resolve().parent])
-    except sqlite3.Error as error:
+    except (sqlite3.Error, OSError, StartRefused) as error:
         raise CommandRefused(
             gettext("%(path)s could not be rebuilt, and has its rows as before: %(error)s.")
-            % {"path": path, "error": error}
+            % {"path": path, "error": f"{error}".rstrip(".")}
         ) from error
     finally:
         lock.release()

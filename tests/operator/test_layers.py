@@ -38,6 +38,7 @@ NODE_LAYERS = [
     "database",
     "link",
     "compat context data_dir",
+    "database_lock",
     "errors limits pace problems resources tasks",
 ]
 layered = pytest.mark.parametrize(

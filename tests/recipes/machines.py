@@ -94,7 +94,7 @@ class Machine:
         self.address, self.enter = address, enter
         self.disk = network.folder / address
         self._network = network
-        for name in ("etc", "srv/mysite/data", "backup", "tmp"):
+        for name in ("etc", "srv/mysite/data", "archive", "backup", "tmp"):
             (self.disk / name).mkdir(parents=True)
         self.path("/etc/passwd").write_text(f"mysite:x:{USER_ID}:{USER_ID}::{HOME}:/bin/sh\n")
         self.path("/etc/hosts").write_text("127.0.0.1 localhost\n")
@@ -110,7 +110,7 @@ class Machine:
         shared = ["/usr", "/bin", "/sbin", "/lib", "/lib64", sys.base_prefix, sys.prefix, str(ROOT)]
         mounts = {path: ("--ro-bind-try", path) for path in shared}
         mounts[HOME] = ("--ro-bind", str(self._network.project))
-        for path in ("/etc", "/backup", f"{HOME}/data", *sandbox.writable):
+        for path in ("/etc", "/archive", "/backup", f"{HOME}/data", *sandbox.writable):
             mounts[path] = ("--bind" if path in sandbox.writable else "--ro-bind", self.path(path))
         if HOME in sandbox.writable:
             mounts[HOME] = ("--bind", str(self._network.project))

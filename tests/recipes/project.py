@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
+
+from tests.ops.databases import rows
+from tests.recipes.machines import Machine
+from tests.waiting import wait_until
 
 SETTINGS = """\
 SECRET_KEY = "only for the tests"
@@ -83,6 +88,17 @@ class Migration(migrations.Migration):
     operations = [migrations.CreateModel("Order", fields)]
 """,
 }
+
+
+def await_archived(order: str, machine: Machine, run: Callable[[str], object]) -> None:
+    """Wait until `/archive` gives this order back. `run` runs a line on the machine."""
+
+    def has_it() -> bool:
+        run("python manage.py raftctl backup /backup/latest --as-of latest --timeout 60")
+        return (order,) in rows(machine.path("/backup/latest"), "SELECT name FROM shop_order")
+
+    wait_until(lambda: list(machine.path("/archive").glob("**/*.base")), "the first base copy")
+    wait_until(has_it, f"the order {order} in the archive")
 
 
 def write_project(folder: Path, settings: str, *, celery: bool = False) -> None:

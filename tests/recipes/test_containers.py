@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,11 @@ import yaml
 
 from tests.recipes.machines import Machine, Network, Sandbox, Service
 from tests.recipes.page import Page
-from tests.recipes.project import write_project
+from tests.recipes.project import await_archived, write_project
 from tests.waiting import TIMEOUT_S, wait_until
 
 SECRET = "what-the-nodes-of-the-tests-sign-with"
+ARCHIVE = 'RAFTDJANGO["ARCHIVE"]'
 
 
 def manifests(page: Page) -> dict[tuple[str, str], Any]:
@@ -47,6 +49,18 @@ def test_what_only_kubernetes_would_notice() -> None:
     assert nodes["podManagementPolicy"] == "Parallel"
     peers = found["Service", nodes["serviceName"]]
     assert (peers["clusterIP"], peers["publishNotReadyAddresses"]) == ("None", True)
+    pod = nodes["template"]["spec"]
+    (claim,) = filter(None, (each.get("persistentVolumeClaim") for each in pod["volumes"]))
+    assert found.pop(("PersistentVolumeClaim", claim["claimName"]))["accessModes"] == [
+        "ReadWriteMany"
+    ]
+    volumes = [*pod["volumes"], *(each["metadata"] for each in nodes["volumeClaimTemplates"])]
+    (web,) = pod["containers"]
+    assert {each["name"] for each in web["volumeMounts"]} == {each["name"] for each in volumes}
+    program, pause_s = web["lifecycle"]["preStop"]["exec"]["command"]
+    # Then gunicorn and the raftnode may each take 30 seconds to stop.
+    assert program == "sleep"
+    assert 0 < int(pause_s) <= pod["terminationGracePeriodSeconds"] - 60
     for spec in found.values():
         labels = spec["selector"].get("matchLabels", spec["selector"])
         assert labels == nodes["template"]["metadata"]["labels"]
@@ -54,7 +68,7 @@ def test_what_only_kubernetes_would_notice() -> None:
 
 def test_no_block_is_left_out() -> None:
     page = Page("containers.md")
-    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO |=", "# mysite.yaml"):
+    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO |=", "# mysite.yaml", ARCHIVE):
         page.take(mark)
     assert not page.untaken, "the page has a block that the tests below do not run"
 
@@ -64,10 +78,19 @@ def orders(network: Network, machine: Machine) -> list[str] | None:
     return body["orders"] if status == 200 else None
 
 
+def share_folders(network: Network) -> None:
+    """Give all machines the `/archive` and `/backup` of `outside`, as NFS would."""
+    for machine, folder in product(network.machines, ("/archive", "/backup")):
+        machine.path(folder).rmdir()
+        machine.path(folder).symlink_to(network.outside.path(folder))
+
+
 def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:
     """Leave the order `kept` on all machines. `sandbox` is that of a container on the first."""
     first, second, _ = network.machines
     assert network.request(f"http://{first.address}:8000/", name="kept")[0] == 200
+    first.run(Page("containers.md").command("python manage.py raftctl backup /"), sandbox)
+    await_archived("kept", first, lambda line: first.run(line, sandbox))
     first.run("python manage.py raftctl backup - > /tmp/backup", sandbox)
     assert network.request(f"http://{second.address}:8000/", name="undone")[0] == 200
     first.run("python manage.py raftctl restore --yes --timeout 60 /tmp/backup", sandbox)
@@ -104,7 +127,8 @@ class Compose:
 @pytest.mark.slow
 def test_compose(network: Network) -> None:
     page = Page("containers.md")
-    write_project(network.project, Page("deployment.md").take("DATABASES = {"))
+    write_project(network.project, Page("deployment.md").take("DATABASES = {") + page.take(ARCHIVE))
+    share_folders(network)
     hosts = [Compose(page, each, f"n{n}") for n, each in enumerate(network.machines, 1)]
     first = hosts[0]
     raftnodes = [host.up("raftnode") for host in hosts]
@@ -188,7 +212,8 @@ def await_ready(*pods: Pod) -> None:
 def test_kubernetes(network: Network) -> None:
     page = Page("containers.md")
     settings = Page("deployment.md").take("DATABASES = {") + page.take("RAFTDJANGO |=")
-    write_project(network.project, settings)
+    write_project(network.project, settings + page.take(ARCHIVE))
+    share_folders(network)
     nodes = manifests(page)["StatefulSet", "mysite"]
     pods = [Pod(network, nodes["template"]["spec"], n) for n in range(nodes["replicas"])]
     first, second, third = pods

@@ -6,19 +6,21 @@ import re
 import shlex
 import shutil
 from configparser import RawConfigParser
+from functools import partial
 
 import pytest
 
 from tests.harness import encryption
 from tests.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service
 from tests.recipes.page import Page
-from tests.recipes.project import write_project
+from tests.recipes.project import await_archived, write_project
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
 SITE = f"http://{OUTSIDE}/"
-ANYWHERE = [HOME, f"{HOME}/data", "/backup", "/tmp"]
+ARCHIVE = 'RAFTDJANGO["ARCHIVE"] = "/archive"\n'
+ANYWHERE = [HOME, f"{HOME}/data", "/archive", "/backup", "/tmp"]
 
 
 def start_unit(machine: Machine, service: str) -> Service:
@@ -31,7 +33,8 @@ def start_unit(machine: Machine, service: str) -> Service:
     variables = dict(line.split("=", 1) for line in lines)
     writable = ANYWHERE
     if keys["ProtectSystem"] == "strict":
-        writable = shlex.split(keys["ReadWritePaths"]) + ["/tmp"] * ("PrivateTmp" in keys)
+        writable = [each.removeprefix("-") for each in shlex.split(keys["ReadWritePaths"])]
+        writable += ["/tmp"] * ("PrivateTmp" in keys)
     sandbox = Sandbox(variables, writable, folder=keys["WorkingDirectory"])
     return machine.start(shlex.split(keys["ExecStart"]), sandbox)
 
@@ -89,7 +92,7 @@ def await_raftnodes(network: Network, raftnodes: list[Service], scheme: str = "h
 @pytest.mark.needs("haproxy")
 def test_every_block_of_the_page(network: Network) -> None:
     page, (first, second, _) = Page("deployment.md"), network.machines
-    write_project(network.project, page.take("DATABASES = {"))
+    write_project(network.project, page.take("DATABASES = {") + ARCHIVE)
     balancer, backup_database = page.take("frontend mysite"), page.take('DATABASES["backup"]')
     # tests/cluster/test_proxies.py runs those of the section on TLS.
     assert page.untaken == encryption.blocks(), "the page has a block that no test runs"
@@ -105,6 +108,7 @@ def test_every_block_of_the_page(network: Network) -> None:
     assert network.request(SITE, name="kept")[0] == 200
     await_site(network, {"n1", "n2", "n3"}, ["kept"])
     shell(page, second, page.command("python manage.py raftctl backup /"))
+    await_archived("kept", second, partial(shell, page, second))
     assert network.request(SITE, name="undone")[0] == 200
     restore, bring_back = page.commands("python manage.py raftctl restore ")
     shell(page, second, f"{restore} --yes --timeout 60")

@@ -136,6 +136,31 @@ def test_systemd_reads_odd_paths_and_arguments_as_they_are(
     assert arguments[:3] == [str(program), ODD.replace("$", "$$"), ";"]
 
 
+def writable(out: Path, service: str) -> list[str]:
+    text = (out / f"mysite-{service}.service").read_text()
+    return shlex.split(" ".join(re.findall(r"^ReadWritePaths=(.*)", text, re.MULTILINE)))
+
+
+@pytest.mark.parametrize("archive", ["/mnt/my site", Path("/mnt/my site"), "old", "bucket"])
+def test_the_services_may_write_where_the_settings_say(
+    write: Write, out: Path, settings: Any, archive: str | Path
+) -> None:
+    local = "django.core.files.storage.FileSystemStorage"
+    settings.STORAGES = {
+        "default": {"BACKEND": local, "OPTIONS": {"location": "/srv/mysite/media"}},
+        "old": {"BACKEND": local, "OPTIONS": {"location": "/mnt/my site"}},
+        "backups": {"BACKEND": local, "OPTIONS": {"location": "/usr/local/backups"}},
+        "bucket": {"BACKEND": "django.core.files.storage.InMemoryStorage"},
+        "broken": {"BACKEND": "not.installed"},
+    }
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"ARCHIVE": archive}
+    printed, is_local = write(), archive != "bucket"
+    assert ("-/mnt/my site" in writable(out, "raftnode")) == is_local
+    assert ("folder /mnt/my site must exist" in printed) == is_local
+    assert "-/usr/local/backups" not in writable(out, "raftnode")
+    assert writable(out, "web") == ["-/usr/local/backups"]
+
+
 def test_no_unit_is_guessed(
     write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
 ) -> None:

@@ -58,6 +58,8 @@ SERVICES = {
     "beat": ("Celery scheduler", 30),
 }
 """The description of each service, and the seconds that it may take to stop."""
+PROTECTED = ("/usr/", "/boot/", "/efi/", "/etc/")
+"""What `ProtectSystem=full` makes read-only."""
 
 
 def installed_env_file(project: Project) -> str:
@@ -100,8 +102,7 @@ def _unit(project: Project, service: str) -> str:
         folders = " ".join(word(str(each)) for each in project.data_folders)
         order, protection = RAFTNODE_ORDER.format(folders=folders), _raftnode_protection(project)
     else:
-        # Only the project knows where its views and tasks write, so this spares /srv and /var.
-        order, protection = WORKER_ORDER.format(name=project.name), "ProtectSystem=full"
+        order, protection = WORKER_ORDER.format(name=project.name), _worker_protection(project)
     description, stop_s = SERVICES[service]
     return UNIT.format(
         description=description,
@@ -115,6 +116,13 @@ def _unit(project: Project, service: str) -> str:
         stop_s=stop_s,
         protection=protection,
     )
+
+
+def _worker_protection(project: Project) -> str:
+    # Only the project knows all places where its views and tasks write, so this spares /srv and /var.
+    folders = {*project.data_folders, *project.other_folders, *project.storage_folders}
+    writable = [word(f"-{each}") for each in sorted(folders) if f"{each}/".startswith(PROTECTED)]
+    return "ProtectSystem=full" + f"\nReadWritePaths={' '.join(writable)}" * bool(writable)
 
 
 def _raftnode_protection(project: Project) -> str:

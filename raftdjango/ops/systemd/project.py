@@ -9,6 +9,7 @@ import secrets
 import shlex
 import shutil
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
@@ -20,11 +21,12 @@ from raftdjango.checks.lenient_settings import LenientSettings, database_file
 from raftdjango.checks.validators import NAME_PATTERN
 from raftdjango.conf import NODE_ID_VARIABLE, database_path, replicated_aliases
 from raftdjango.files.permissions import this_user
+from raftdjango.files.places import Folder, PlaceError, open_place
 from raftdjango.files.unix import IS_UNIX
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
 SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
 REQUEST_S = 50
@@ -47,6 +49,8 @@ class Project:
     """The variables that are the same on all nodes."""
     other_folders: list[Path] = field(default_factory=list)
     """Where else the settings make the raftnode write."""
+    storage_folders: list[Path] = field(default_factory=list)
+    """The folders of the local `STORAGES`, to which views and tasks write files and backups."""
     notes: list[str] = field(default_factory=list)
     """What the operator should know about the choices that were made."""
 
@@ -74,7 +78,14 @@ def inspect_project(
     _add_environment(project, raft, copied)
     _add_web_server(project, web, raft.commit_timeout_s)
     _add_celery(project, celery)
-    project.other_folders = sorted(set(_other_folders(project)) - set(project.data_folders))
+    archive = _folders_of([where] if (where := raft.valid.get("ARCHIVE")) else [])
+    project.other_folders = sorted({*_other_folders(project), *archive} - {*project.data_folders})
+    project.storage_folders = _folders_of(set(settings.STORAGES) - {"staticfiles"})
+    project.notes += [
+        f"The archive's folder {each} must exist, and {project.user} must be able to write to it, "
+        "before the raftnode starts."
+        for each in archive
+    ]
     return project
 
 
@@ -118,8 +129,19 @@ def _other_folders(project: Project) -> Iterator[Path]:
     for file in files:
         if file and not str(file).startswith(("/dev/", ":memory:", "file:")):
             yield (project.folder / file).resolve().parent
-    if temporary := project.environment.get("SQLITE_TMPDIR"):
-        yield (project.folder / temporary).resolve()
+    for name in ("SQLITE_TMPDIR", "TMPDIR"):
+        if temporary := project.environment.get(name):
+            yield (project.folder / temporary).resolve()
+
+
+def _folders_of(places: Iterable[str | Path]) -> list[Path]:
+    """Return the local folders among these paths and aliases in `STORAGES`."""
+    folders = set()
+    for where in places:
+        with suppress(PlaceError):  # The checks report a storage that cannot be used.
+            if isinstance(place := open_place(where), Folder):
+                folders.add(place.root.resolve())
+    return sorted(folders)
 
 
 def _add_environment(project: Project, raft: LenientSettings, copied: Sequence[str]) -> None:

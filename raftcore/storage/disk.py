@@ -19,6 +19,11 @@ except ImportError:  # Windows has no flock, so the driver must lock the folder 
 _ZEROS = bytes(1 << 20)
 
 
+def _private(path: str, flags: int) -> int:
+    """Open a file that only its owner may read, if it is new: a log has all of the data."""
+    return os.open(path, flags, 0o600)
+
+
 class Disk:
     """File operations on the real file system."""
 
@@ -94,7 +99,7 @@ class Disk:
         """
         unfinished = path.with_suffix(".unfinished")
         try:
-            with io.FileIO(unfinished, "w") as file:
+            with io.FileIO(unfinished, "w", opener=_private) as file:
                 for start in range(0, size, len(_ZEROS)):
                     self.write(file, _ZEROS[: size - start], start)
                 self.settle(file)
@@ -107,7 +112,7 @@ class Disk:
     def put(self, path: Path, content: bytes) -> None:
         """Write and sync a file with this content. Its name is durable only after `sync_folder`."""
         try:
-            with io.FileIO(path, "w") as file:
+            with io.FileIO(path, "w", opener=_private) as file:
                 self.write(file, content, 0)
                 self.settle(file)
         except OSError:

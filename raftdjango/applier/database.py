@@ -13,6 +13,7 @@ from django.db.backends.sqlite3._functions import (  # type: ignore[import-untyp
 )
 
 from raftdjango.applier.regexp import regexp
+from raftdjango.files.modes import create_private
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -45,6 +46,8 @@ def open_database(
     With `for_applier=False` the connection is read-only. `timeout_s` is SQLite's busy timeout. The
     applier leaves it at 0 and waits in `SqliteWriteLock`.
     """
+    if path != ":memory:":
+        create_private(path)
     connection = sqlite3.connect(
         str(path),
         timeout=max(timeout_s, OPEN_S),
@@ -127,6 +130,7 @@ def copy_database(
             time.sleep(pause_s)
 
     _begin_reading(source)
+    create_private(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as target, path.open("rb") as file:
         # An unfinished copy is worthless, so it needs no journal.
         target.execute("PRAGMA journal_mode = OFF")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftdjango.node.context import Process
 from raftdjango.node.data_dir import DataDirLock
+from raftdjango.node.database_lock import check_not_taken
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
@@ -56,10 +57,13 @@ class Node(Process, ABC, Generic[Role]):
         """
         settings = self.settings
         try:
+            for database in self.databases.values():
+                check_not_taken(database, settings.data_dir)
             self._check_files()
             self._lock.acquire()
             if why := why_copy(settings.data_dir, BEING_CLONED):
                 raise StartRefused(why)
+            self._lock.add_databases(settings, self.databases.values())
             if owns_process:
                 keep_temporary_files_in(settings.data_dir)
             await self._check_identity()

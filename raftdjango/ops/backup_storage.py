@@ -232,6 +232,7 @@ def downloaded(place: InStorage, name: str, progress: Progress) -> Iterator[Path
         size = place.size(name)
     with TemporaryDirectory(prefix="raftctl-") as folder:
         path = Path(folder) / "file"
+        path.touch(0o600)
         with _storage_errors_as_refusals(name), path.open("wb") as file:
             place.read(name, file, progress, size)
         yield path

@@ -7,6 +7,7 @@ transaction, and builds the new log's folder completely before it moves that int
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
 from contextlib import closing, contextmanager
@@ -21,7 +22,7 @@ from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import database_path, get_settings, group_of
+from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.entries import member_name
 from raftdjango.files.durable import sync_folder
 from raftdjango.node.data_dir import (
@@ -33,6 +34,7 @@ from raftdjango.node.data_dir import (
 )
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.uploads import UploadedFiles
+from raftdjango.node.database_lock import DatabaseTaken
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.client import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
 from raftdjango.node.members.precedence import recovered_id
@@ -157,6 +159,11 @@ def node_stopped(why_not: str = "") -> Iterator[None]:
             )
         ) from refusal
     try:
+        databases = map(database_path, replicated_aliases())
+        try:
+            lock.add_databases(get_settings(), filter(os.path.exists, databases))
+        except (DatabaseTaken, OSError) as refusal:
+            raise CommandRefused(f"{refusal}") from refusal
         yield
     finally:
         lock.release()

@@ -1,20 +1,29 @@
 """Asks SQLite whether a database file is damaged.
 
-In a node's database, only what the disk can have caused counts. A finding that equal databases have
-alike, such as a row that violates a constraint, would take all nodes out of service at once.
+Only what the disk can have caused counts. A finding that equal databases have alike, such as a row
+that violates a constraint, would take all nodes out of service at once. Backups and the files that
+are restored or adopted get the same check, so a backup that has passed can be restored.
 """
 
 from __future__ import annotations
 
 import re
 import sqlite3
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from raftdjango.sql.quoting import quote
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator
 
 _DAMAGE_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 _UNREADABLE_CODES = frozenset(
     {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
 )
 _OF_PAGES = "*** in database main ***"
-_OF_AN_INDEX = re.compile(r" index (.+)", re.DOTALL)
+_OF_KEYS = "row not in PRIMARY KEY order"
+_ALL = 2**31 - 1
 _CHANGING_FUNCTION = re.compile(r"\bdjango_(date|time)\w*\s*\(|\bregexp\b", re.IGNORECASE)
 """The functions whose results an upgrade of time zones or of Python may change."""
 
@@ -36,31 +45,47 @@ def may_be_damage(error: BaseException | None) -> bool:
     return False
 
 
-def find_damage(connection: sqlite3.Connection, *, from_outside: bool = False) -> str:
+def find_damage(connection: sqlite3.Connection) -> str:
     """Read every page, compare each index with its table, and return the first damage or "".
 
-    In a file `from_outside` the cluster, every finding and every error counts, except a violated
-    CHECK or NOT NULL constraint, but indexes are not compared. Afterwards the connection ignores
-    CHECK constraints.
+    Afterwards the connection ignores CHECK constraints.
     """
-    check = "quick_check" if from_outside else "integrity_check"
     try:
         connection.execute("PRAGMA ignore_check_constraints = ON")
-        findings = connection.execute(f"PRAGMA main.{check}").fetchall()
-        for (finding,) in findings:
-            if from_outside and finding != "ok" and "NULL value in" not in finding:
-                return str(finding)
+        for finding in _findings(connection):
             if finding.startswith(_OF_PAGES):
-                return str(finding.splitlines()[1])
-            if (index := _OF_AN_INDEX.search(finding)) and _is_stable(connection, index[1]):
-                return str(finding)
+                return finding.splitlines()[1]
+            index = finding.partition(" index ")[2]
+            if finding.startswith(_OF_KEYS) or (index and _is_stable(connection, index)):
+                return finding
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        if from_outside or may_be_damage(error):
-            return describe(error)
-        if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_ERROR:
+        if not may_be_damage(error):
             raise
-        # A function or a module is missing here, which says nothing about the file.
+        return describe(error)
     return ""
+
+
+def _findings(connection: sqlite3.Connection) -> Iterator[str]:
+    # By default SQLite stops after 100 findings, which may all be such as do not count.
+    if (yield from _run(connection, f"integrity_check({_ALL})")):
+        return
+    # An index needs a function that is missing here. That says nothing about the file.
+    yield from _run(connection, f"quick_check({_ALL})")
+    tables = "SELECT name FROM main.sqlite_master WHERE type = 'table'"
+    for (table,) in connection.execute(tables).fetchall():
+        yield from _run(connection, f"integrity_check({quote(table)})")
+
+
+def _run(connection: sqlite3.Connection, check: str) -> Generator[str, None, bool]:
+    """Yield the findings of a check, and return whether SQLite could run it."""
+    try:
+        with closing(connection.execute(f"PRAGMA main.{check}")) as findings:
+            yield from (finding for (finding,) in findings)
+    except sqlite3.OperationalError as error:
+        if may_be_damage(error) or getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_ERROR:
+            raise
+        return False
+    return True
 
 
 def describe(error: BaseException) -> str:

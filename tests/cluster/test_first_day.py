@@ -35,6 +35,9 @@ def folder() -> Iterator[Path]:
 def machine(folder: Path) -> Iterator[Cluster]:
     """One node with the project's tables. What fails there fails at once, or no test would live to see it."""
     with Cluster(folder, size=1, COMMIT_TIMEOUT_S=10 * TIMEOUT_S) as cluster:
+        if os.geteuid() == 0:  # As the manual says, so that this group can read the database.
+            os.chown(folder / "n1", -1, NOBODY)
+            (folder / "n1").chmod(0o2755)
         cluster.start_and_migrate()
         yield cluster
 

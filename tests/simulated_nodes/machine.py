@@ -32,11 +32,12 @@ CHECKPOINT_INFO = 96
 """Where SQLite's shared memory says how many frames are in the database file."""
 
 
-def descriptors_in(folder: Path) -> Iterator[int]:
-    """Yield the descriptors with which the real process has opened files in a folder."""
+def descriptors_in(folder: Path, end: str = "") -> Iterator[int]:
+    """Yield the real process' descriptors of the files in a folder whose names have this end."""
     for link in list(Path("/proc/self/fd").iterdir()):
         with suppress(FileNotFoundError):  # That of the listing itself is closed by now.
-            if os.readlink(link).startswith(f"{folder}/"):  # noqa: PTH115
+            name = os.readlink(link)  # noqa: PTH115
+            if name.startswith(f"{folder}/") and name.endswith(end):
                 yield int(link.name)
 
 
@@ -276,7 +277,8 @@ class Machine:
         """Free the threads, connections and file locks of a process that has ended."""
         self._ended_nodes.append(self.node)
         self.process.end()
-        for descriptor in descriptors_in(self.settings.data_dir):
+        held = *descriptors_in(self.settings.data_dir), *descriptors_in(self.folder, ".lock")
+        for descriptor in held:
             # The number stays taken, since the process' objects may yet close it.
             os.dup2(self.cluster.closed_file, descriptor)
 

@@ -1,4 +1,4 @@
-"""What counts as damage in a node's database, and what in a file from outside."""
+"""What counts as damage in a database file."""
 
 from __future__ import annotations
 
@@ -9,23 +9,46 @@ import pytest
 
 from raftdjango.sql.integrity import find_damage
 
+SCHEMA = """
+CREATE TABLE t (a ANY, b ANY) STRICT; CREATE INDEX i ON t (a);
+INSERT INTO t VALUES ('text', NULL);
+CREATE TABLE keyed (k PRIMARY KEY) WITHOUT ROWID; INSERT INTO keyed VALUES ('a'), ('B');
+"""
+NULLS = "".join(f"CREATE TABLE {name} (n ANY);" for name in "xy")
+NULLS += "INSERT INTO x VALUES (NULL); INSERT INTO y VALUES (NULL);" * 120
+
+
+def finding(path, schema, *changes):
+    """Return the damage in a database whose declarations were changed behind SQLite's back."""
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.create_function("shout", 1, str, deterministic=True)
+        connection.executescript(f"BEGIN; {schema} COMMIT; PRAGMA writable_schema = ON;")
+        connection.executemany("UPDATE sqlite_master SET sql = replace(sql, ?, ?)", changes)
+    with closing(sqlite3.connect(path)) as connection:
+        return find_damage(connection)
+
 
 @pytest.mark.parametrize(
-    ("old", "new", "in_a_node", "from_outside"),
+    ("old", "new", "found"),
     [
-        ("a ANY", "a ANY CHECK (a = 1)", "", ""),
-        ("b ANY", "b ANY NOT NULL", "", ""),
-        ("a ANY", "a INTEGER", "", "non-INTEGER value in t.a"),
-        ("t (a)", "t (b)", "row 1 missing from index i", ""),
+        ("a ANY", "a ANY CHECK (a = 1)", ""),
+        ("b ANY", "b ANY NOT NULL", ""),
+        ("a ANY", "a INTEGER", ""),
+        ("t (a)", "t (b)", "row 1 missing from index i"),
+        ("k PRIMARY", "k COLLATE NOCASE PRIMARY", "row not in PRIMARY KEY order for keyed"),
     ],
 )
-def test_what_counts(tmp_path, old, new, in_a_node, from_outside):
-    with closing(sqlite3.connect(tmp_path / "db", isolation_level=None)) as connection:
-        connection.executescript(
-            "CREATE TABLE t (a ANY, b ANY) STRICT; CREATE INDEX i ON t (a);"
-            "INSERT INTO t VALUES ('text', NULL); PRAGMA writable_schema = ON;"
-        )
-        connection.execute("UPDATE sqlite_master SET sql = replace(sql, ?, ?)", (old, new))
-    with closing(sqlite3.connect(tmp_path / "db")) as connection:
-        assert find_damage(connection) == in_a_node
-        assert find_damage(connection, from_outside=True) == from_outside
+def test_what_counts(tmp_path, old, new, found):
+    assert finding(tmp_path / "db", SCHEMA, (old, new)) == found
+
+
+@pytest.mark.parametrize("schema", [NULLS + SCHEMA, SCHEMA + NULLS], ids=["before", "after"])
+def test_many_findings_that_do_not_count_hide_none_that_does(tmp_path, schema):
+    changes = ("n ANY", "n NOT NULL"), ("t (a)", "t (b)")
+    assert finding(tmp_path / "db", schema, *changes) == "row 1 missing from index i"
+
+
+def test_a_missing_function_hides_no_damage_in_other_tables(tmp_path):
+    schema = f"{SCHEMA} CREATE TABLE loud (a); CREATE INDEX shouted ON loud (shout(a));"
+    assert finding(tmp_path / "sound", schema) == ""
+    assert finding(tmp_path / "db", schema, ("t (a)", "t (b)")) == "row 1 missing from index i"

@@ -19,6 +19,7 @@ from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
 from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings, group_of
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.files.modes import create_private
 from raftdjango.sql.integrity import may_be_damage
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ class DatabaseFile:
         self.identity = self._present_identity()
         """The device and the inode of the connection's file."""
         self.refuse_if_lost()
+        if self.identity is None:
+            create_private(self._path)
         self._trusted_until = 0.0
 
     def refuse_if_lost(self) -> None:

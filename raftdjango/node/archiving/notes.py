@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgpack  # type: ignore[import-untyped]
 
 from raftdjango.applier import remove_database
+from raftdjango.files.modes import create_private
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -70,6 +71,7 @@ class Notes:
 
     def _execute(self, sql: str, *parameters: object) -> sqlite3.Cursor:
         if self._connection is None:
+            create_private(self._path)
             self._connection = sqlite3.connect(
                 self._path, isolation_level=None, check_same_thread=False
             )

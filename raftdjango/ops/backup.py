@@ -84,7 +84,8 @@ def writing_backup(target: Path, size: int) -> Iterator[Path]:
             gettext("There is not enough free space for a backup: %(why)s. Choose another folder.")
             % {"why": why}
         )
-    part = target.with_name(f"{target.name}.part")
+    # Other machines may write the same backup to a shared folder just now.
+    part = target.with_name(f"{target.name}.{get_settings().node_id}.part")
     remove_database(part)
     try:
         with replacing(target, part):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -166,6 +167,22 @@ def test_a_backup_is_for_the_group_of_the_one_before_or_for_none(
     monkeypatch.setattr(os, "chown", refuse)
     back_up(database, target, quiet)
     assert target.stat().st_mode & 0o777 == (0o640 if target.stat().st_gid == group else 0o600)
+
+
+def test_two_machines_back_up_to_one_name_in_a_shared_folder(
+    database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target, others = tmp_path / "copy.sqlite3", [replace(backup.get_settings(), node_id="other")]
+
+    def meanwhile(done: int, total: int) -> None:
+        if others:
+            other = others.pop()
+            monkeypatch.setattr(backup, "get_settings", lambda: other)
+            assert back_up(database, target, quiet) == 7
+
+    assert back_up(database, target, meanwhile) == 7
+    assert rows(target, "SELECT id FROM shop_item") == [(1,), (2,)]
+    assert [path.name for path in tmp_path.glob("copy*")] == [target.name]
 
 
 def test_a_database_with_a_log_is_not_replaced(database: Path, tmp_path: Path) -> None:

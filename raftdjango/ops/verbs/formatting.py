@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from typing import TYPE_CHECKING
+from unicodedata import category
 
 from django.template.defaultfilters import filesizeformat
 
@@ -13,10 +16,31 @@ GAP = "  "
 UNKNOWN = "-"
 
 
+def plain(text: str) -> str:
+    """Return a name or a value as one line, with escapes for what a terminal would obey."""
+    return "".join(
+        each if each.isprintable() or category(each) == "Zs" else ascii(each)[1:-1] for each in text
+    )
+
+
+def shell_word(text: str) -> str:
+    """Return an argument of a command as plain text, quoted for bash."""
+    if text.isprintable():
+        return shlex.quote(text)
+    escaped = (
+        each
+        if each.isprintable() and each not in "\\'"
+        else "".join(f"\\x{byte:02x}" for byte in os.fsencode(each))
+        for each in text
+    )
+    return f"$'{''.join(escaped)}'"
+
+
 def format_table(
     headings: Sequence[str], rows: Sequence[Sequence[str]], right: Collection[str] = ()
 ) -> str:
     """Return a table with aligned columns. The headings in `right` name right-aligned columns."""
+    rows = [[plain(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
 
     def line(cells: Sequence[str]) -> str:

@@ -25,6 +25,7 @@ from raftdjango.ops.shard_files import check_keys, has_all_keys_of
 from raftdjango.ops.undo import FILES_KEPT, WayBack, keep_way_back
 from raftdjango.ops.verbs import backup_text as text
 from raftdjango.ops.verbs.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation, scratch
+from raftdjango.ops.verbs.formatting import plain
 from raftdjango.ops.verbs.operation import YES, Argument, Operation
 from raftdjango.shards.databases import KEYS_ALIAS
 
@@ -217,7 +218,7 @@ class Restore(FileOperation):
             way_back = self._keep_way_back(0)
             written = RowWriter(alias, plan).write(self.dialog.step("Writing"))
         self.result.update(written._asdict(), index=written.indexes[0])
-        names = ", ".join(each.name for each in plan.tables if each.restored)
+        names = ", ".join(plain(each.name) for each in plan.tables if each.restored)
         note(alias, "restore", f"Missing rows of {names} were brought back: {written.rows:,}.")
         relinked = f", and {written.relinked:,} linked again" if written.relinked else ""
         say(
@@ -230,7 +231,7 @@ class Restore(FileOperation):
 
     def _confirm_migrations(self, names: list[str]) -> None:
         self.result["migrations"] = names
-        self.dialog.say(f"The cluster has had these migrations since: {', '.join(names)}.")
+        self.dialog.say(f"The cluster has had these migrations since: {plain(', '.join(names))}.")
         self.dialog.confirm("Run them on a copy of the earlier database, so that its rows fit?")
 
     def _keep_way_back(self, size: int) -> WayBack:

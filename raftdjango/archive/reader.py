@@ -5,14 +5,18 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from raftdjango.archive.dating import SKEW_MS, Dating
 from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.timeline import CLOCK_SKEW_MS, Timeline, local_time
+from raftdjango.archive.timeline import MomentMissing, Timeline, local_time
 from raftdjango.conf import get_settings
+from raftdjango.entries import MalformedCommand, Restore, WriteSet, decode_command
 from raftdjango.files.places import open_place
 
 if TYPE_CHECKING:
     import os
 
+    from raftdjango.archive.dating import Present
+    from raftdjango.archive.pieces import Piece
     from raftdjango.archive.timeline import Moment
     from raftdjango.files.places import Place
 
@@ -41,34 +45,92 @@ class Archive:
             timeline.refresh()
         return sorted((each for each in found if each.bases or each.segments), key=Timeline.times)
 
-    def at_time(self, time_ms: int, timeline: str = "") -> Moment:
-        """Return the moment after the last entry up to a Unix time."""
-        found = self.existing(timeline)
-        *earlier, chosen = [each for each in found if each.times()[0] <= time_ms] or found[:1]
-        began_ms = chosen.times()[0]
-        if rivals := [each for each in earlier if each.times()[1] > began_ms + CLOCK_SKEW_MS]:
-            raise ArchiveError(
-                f"Several clusters wrote to {self.place.label} at the same time. Name the timeline "
-                f"that you mean: {described([*rivals, chosen])}."
-            )
-        return chosen.at_time(time_ms)
-
-    def at_index(self, index: int, timeline: str = "") -> Moment:
-        """Return the moment after an entry, in the newest timeline that has it."""
-        found = self.existing(timeline)
-        having = [each for each in found if each.bases_for(index)]
-        begun = [each for each in found if min([*each.bases, *each.segments]).first <= index]
-        return (having or begun or found)[-1].at_index(index)
-
     def existing(self, beginning: str) -> list[Timeline]:
-        """Return what `timelines()` does. If that is nothing, raise what the archive has."""
+        """Return the timeline of this name, or those that begin so, or raise what there is."""
         if found := self.timelines(beginning):
-            return found
+            return [each for each in found if each.name == beginning] or found
         if beginning and (found := self.timelines()):
             raise ArchiveError(
                 f"The archive has no timeline {beginning}. It has: {described(found)}."
             )
         raise ArchiveError(f"There is no archive of {self.group} in {self.place.label} yet.")
+
+
+class Choice:
+    """The timelines among which a time or an index chooses, the oldest first."""
+
+    def __init__(self, timelines: list[Timeline], *, is_one_site: bool = False) -> None:
+        """With `is_one_site`, each timeline counts only up to where the next one continues it."""
+        self.timelines = timelines
+        self._is_one_site = is_one_site
+
+    def last_of(self, timeline: Timeline) -> int:
+        """Return the last entry of a timeline that counts, even if the archive lacks it."""
+        later = self.timelines[self.timelines.index(timeline) + 1 :]
+        return later[0].start.first - 1 if later and self._is_one_site else timeline.end.last
+
+    def running_at(self, time_ms: int) -> Timeline:
+        """Return the last timeline that had begun at a time, or else the first."""
+        begun = [each for each in self.timelines if each.times()[0] <= time_ms]
+        return self._undisputed((begun or self.timelines[:1])[-1])
+
+    def at_time(self, time_ms: int, present: Present | None = None) -> Moment:
+        """Return the moment after the last entry up to a Unix time."""
+        timeline = self.running_at(time_ms)
+        moment = Dating(timeline, time_ms, present=present).moment(time_ms)
+        if moment.index > (last := self.last_of(timeline)):
+            raise MomentMissing(
+                f"At that time {timeline.name} had entries that this cluster has not taken over.",
+                timeline.latest(last),
+            )
+        if moment.index == timeline.end.last < last:
+            raise timeline.missing(moment.index + 1)
+        return moment
+
+    def at_index(self, index: int) -> Moment:
+        """Return the moment after an entry, in the newest timeline that has it."""
+        having = [e for e in self.timelines if e.bases_for(index) and index <= self.last_of(e)]
+        begun = [each for each in self.timelines if each.start.first <= index]
+        return self._undisputed((having or begun or self.timelines[:1])[-1]).at_index(index)
+
+    def newest(self) -> Timeline:
+        """Return the timeline that began last."""
+        return self._undisputed(self.timelines[-1])
+
+    def _undisputed(self, chosen: Timeline) -> Timeline:
+        earlier = [] if self._is_one_site else self.timelines[: self.timelines.index(chosen)]
+        if rivals := [each for each in earlier if wrote_beside(each.end, chosen)]:
+            raise ArchiveError(
+                f"Several clusters wrote to {chosen.place.label} at the same time. Name the one "
+                f"that you mean with --timeline: {described([*rivals, chosen])}."
+            )
+        return chosen
+
+
+def wrote_beside(piece: Piece, timeline: Timeline) -> bool:
+    """Return whether another timeline got a piece after this one had begun."""
+    # The first entries of a fork are older than the fork, and its first base is not.
+    began_ms = (timeline.bases or timeline.segments)[0].earliest_ms
+    return piece.latest_ms > began_ms + SKEW_MS
+
+
+def has_writes(timeline: Timeline) -> bool:
+    """Return whether any entry of a timeline has changed the project's data, or may have."""
+    if not timeline.segments:
+        return bool(timeline.bases)
+    try:
+        return any(
+            each.is_applied and isinstance(decode_command(each.command).body, WriteSet | Restore)
+            for each in timeline.entries(timeline.segments[0].first, timeline.end.last)
+            if each.command
+        )
+    except (MomentMissing, MalformedCommand):
+        return True
+
+
+def is_blank(timeline: Timeline) -> bool:
+    """Return whether a timeline shows that its cluster has never had any data."""
+    return timeline.start.first == 1 and not has_writes(timeline)
 
 
 def open_archive(group: str, where: str | os.PathLike[str] | None = None) -> Archive:

@@ -9,7 +9,6 @@ from bisect import bisect_right
 from copy import copy
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import pairwise
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, NamedTuple
 
@@ -27,9 +26,6 @@ if TYPE_CHECKING:
     from raftdjango.files.places import Place
     from raftdjango.files.progress import Progress
 
-CLOCK_SKEW_MS = 2000
-"""Machines' clocks may differ by so much without making a time ambiguous."""
-
 
 @dataclass(frozen=True, slots=True)
 class Moment:
@@ -38,8 +34,6 @@ class Moment:
     timeline: Timeline
     index: int
     time_ms: int
-    others: tuple[int, ...] = ()
-    """Other entries after which a clock showed the time that was asked for."""
 
     def __str__(self) -> str:
         return f"entry {self.index} of {local_time(self.time_ms)}"
@@ -82,6 +76,11 @@ class Timeline:
         """The id of the cluster that wrote the timeline."""
         return bytes.fromhex(self.name.partition("-")[0])
 
+    @property
+    def number(self) -> int:
+        """The number that a fork raises."""
+        return int(self.name.partition("-")[2])
+
     def listed(self, folder: str) -> list[Piece]:
         """Return the pieces that one of the folders has now."""
         path = f"{self.path}/{folder}"
@@ -97,13 +96,18 @@ class Timeline:
     # -- what the names tell -------------------------------------------------------------------
 
     @property
+    def start(self) -> Piece:
+        """The piece with the first entry. There must be a piece."""
+        return min([*self.bases, *self.segments])
+
+    @property
     def end(self) -> Piece:
         """The piece with the last entry. There must be a piece."""
         return max([*self.bases, *self.segments], key=lambda each: each.last)
 
     def times(self) -> tuple[int, int]:
         """Return the times of the first and the last entry. There must be a piece."""
-        return min([*self.bases, *self.segments]).earliest_ms, self.end.latest_ms
+        return self.start.earliest_ms, self.end.latest_ms
 
     def spans(self) -> list[Span]:
         """Return the moments that can be reached, if no further piece is damaged."""
@@ -150,55 +154,13 @@ class Timeline:
 
     def at_index(self, index: int) -> Moment:
         """Return the moment after an entry, or raise `MomentMissing`."""
-        self._check_reachable(index)
+        self.check_reachable(index)
         for base in self.bases:
             if base.last == index:
                 return Moment(self, index, base.latest_ms)
         return Moment(self, index, next(self.entries(index, index)).time_ms)
 
-    def at_time(self, time_ms: int) -> Moment:
-        """Return the moment after the last entry up to this time, or raise `MomentMissing`.
-
-        If a clock has jumped, the times pass `time_ms` more than once. The entry whose time is the
-        closest is then taken, since one with a wrong time is far off.
-        """
-        end = (-1, time_ms + 1)
-        passes = [
-            (time_ms - at_ms, index, following)
-            for (index, at_ms), (following, next_ms) in pairwise([*self._times(time_ms), end])
-            if at_ms <= time_ms < next_ms
-        ]
-        if not passes:
-            raise MomentMissing(f"The archive begins after {local_time(time_ms)}.", None)
-        before_ms, index, following = min(passes)
-        if following > index + 1:
-            raise self._missing(index + 1)
-        self._check_reachable(index)
-        # Where clocks differ a little, neighbouring passes are one. The first has no later write.
-        near = [each for each in passes if self._are_close(each[1], index, time_ms)]
-        others = tuple(each[1] for each in passes if each not in near)
-        if (first := near[0])[1] != index and self.bases_for(first[1]):
-            before_ms, index, _ = first
-        return Moment(self, index, time_ms - before_ms, others)
-
-    def _are_close(self, one: int, other: int, time_ms: int) -> bool:
-        if one == other:
-            return True
-        between = self.entries(min(one, other) + 1, max(one, other))
-        try:
-            return all(abs(each.time_ms - time_ms) <= CLOCK_SKEW_MS for each in between)
-        except MomentMissing:
-            return False
-
-    def _times(self, around_ms: int) -> Iterator[tuple[int, int]]:
-        """Yield indexes with their times: all of them near `around_ms`, and a few elsewhere."""
-        for piece, first in self._without_overlaps():
-            if piece.earliest_ms <= around_ms < piece.latest_ms:
-                yield from ((each.index, each.time_ms) for each in self.entries(first, piece.last))
-            else:
-                yield from [(first, piece.earliest_ms), (piece.last, piece.latest_ms)]
-
-    def _without_overlaps(self) -> Iterator[tuple[Piece, int]]:
+    def without_overlaps(self) -> Iterator[tuple[Piece, int]]:
         """Yield pieces in order, each with its first entry that no earlier one has."""
         done = -1
         for piece in sorted([*self.segments, *self.bases], key=lambda p: (p.first, -p.last)):
@@ -206,13 +168,14 @@ class Timeline:
                 yield piece, max(piece.first, done + 1)
                 done = piece.last
 
-    def _check_reachable(self, index: int) -> None:
+    def check_reachable(self, index: int) -> None:
+        """Raise `MomentMissing` unless a base leads to this entry."""
         if self.bases_for(index):
             return
         ends = [span.last for span in self.spans() if span.last < index]
-        raise self._missing(ends[-1] + 1 if ends else index, wanted=index)
+        raise self.missing(ends[-1] + 1 if ends else index, wanted=index)
 
-    def _missing(self, index: int, wanted: int = 0) -> MomentMissing:
+    def missing(self, index: int, wanted: int = 0) -> MomentMissing:
         """Return the error for the first entry that cannot be reached."""
         later = [each.first for each in [*self.segments, *self.bases] if each.last >= index]
         wrong = [
@@ -253,7 +216,7 @@ class Timeline:
                 why = f"{foreign[0].name} belongs to another history than the entries before it."
                 raise MomentMissing(why, self.latest(index - 1))
             if not found:
-                raise self._missing(index)
+                raise self.missing(index)
             piece = max(found, key=lambda each: each.last)
             try:
                 entries, before_ms = self.read_segment(piece)
@@ -281,7 +244,7 @@ class Timeline:
     def fetch_base(self, index: int, path: Path, progress: Progress = no_progress) -> int:
         """Unpack to `path` the newest sound base that leads to `index`, and return its index."""
         while True:
-            self._check_reachable(index)
+            self.check_reachable(index)
             base = self.bases_for(index)[0]
             try:
                 with TemporaryFile(dir=path.parent) as packed:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
+from raftdjango.archive.dating import SKEW_MS
 from raftdjango.archive.timeline import local_time
 
 if TYPE_CHECKING:
@@ -25,6 +26,9 @@ def describe_archive(archive: ArchiveStatus) -> str:
             since = local_time(round(1000 * complete))
             parts.append(gettext("without a gap since %(time)s") % {"time": since})
     parts.append(gettext("%(seconds)d s behind") % {"seconds": round(archive["lag_s"])})
+    if abs(ahead_s := archive.get("clock_ahead_s", 0)) > SKEW_MS / 1000:
+        text = gettext("not dated by this machine's clock, which is off by %(seconds)+d s")
+        parts.append(text % {"seconds": ahead_s})
     if archive["writer"]:
         parts.append(gettext("written by %(writer)s to %(place)s") % archive)
     return f"{', '.join(parts)}. {archive['error']}".rstrip()

@@ -7,10 +7,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
+from raftdjango.archive import MomentMissing
+from raftdjango.archive.dating import Present
+from raftdjango.archive.reader import described
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.status import Unreachable, wait_until_open
+from raftdjango.ops.timelines import archiving, choose
 from raftdjango.ops.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
@@ -18,7 +21,6 @@ if TYPE_CHECKING:
 
 CATCH_UP_S, POLL_S = 15.0, 0.25
 """How long the archive may take to get the entries that this machine has applied."""
-STATUS_TIMEOUT_S = 3.0
 LATEST = "latest"
 
 
@@ -38,6 +40,12 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def present(alias: str) -> Present:
+    """Return this machine's time, with what its raftnode thinks of that."""
+    status = archiving(alias)
+    return Present(now_ms(), 1000 * status.get("clock_ahead_s", 0) if status else 0)
+
+
 def find_moment(
     alias: str, archive: Archive, text: str, timeline: str = "", typed_ms: int | None = None
 ) -> Understood:
@@ -48,21 +56,27 @@ def find_moment(
     index, asked_ms = parse_index(text), None
     if index is None and text.strip().lower() != LATEST:
         asked_ms = parse_time(text, typed_ms or now_ms())
-    own = own_timeline(alias, archive)
-    is_behind = False
-    if own is not None and own.name.startswith(timeline):
-        end = own.end
-        if index > end.last if index is not None else (asked_ms or now_ms()) >= end.latest_ms:
-            is_behind = not wait_for_archive(alias, own)
-    if index is not None:
-        moment = archive.at_index(index, timeline)
-    elif asked_ms is not None:
-        moment = archive.at_time(asked_ms, timeline)
-    else:
-        newest = archive.existing(timeline)[-1]
-        moment = newest.at_index(newest.end.last)
+    choice = choose(alias, archive, timeline)
+    newest, is_behind = choice.timelines[-1], False
+    end = newest.end
+    if index > end.last if index is not None else (asked_ms or end.latest_ms) >= end.latest_ms:
+        is_behind = lags(alias, newest)
+    try:
+        if index is not None:
+            moment = choice.at_index(index)
+        elif asked_ms is not None:
+            moment = choice.at_time(asked_ms, present(alias))
+        else:
+            moment = choice.newest().at_index(newest.end.last)
+    except MomentMissing as missing:
+        if not (others := other_timelines(archive, newest)):
+            raise
+        raise CommandRefused(
+            gettext("%(why)s With --timeline you can choose %(others)s.")
+            % {"why": missing, "others": described(others)}
+        ) from missing
     is_latest = moment.index >= moment.timeline.end.last
-    if is_behind and is_latest and asked_ms and own and own.name == moment.timeline.name:
+    if is_behind and is_latest and asked_ms and moment.timeline is newest:
         raise CommandRefused(
             gettext(
                 "The archive ends with entry %(index)s of %(time)s, and this machine's database "
@@ -75,31 +89,23 @@ def find_moment(
                 "asked": format_time(asked_ms),
             }
         )
-    others = archive.timelines() if len(archive.names()) > 1 else []
-    others = [each for each in others if each.name != moment.timeline.name]
-    return Understood(moment, asked_ms, is_latest, others)
+    return Understood(moment, asked_ms, is_latest, other_timelines(archive, moment.timeline))
 
 
-def refuse_earlier_cluster(alias: str, archive: Archive, understood: Understood) -> None:
-    """Refuse the end of another cluster's timeline for a time at which this one may have run."""
-    state, moment = local_state(database_path(alias)), understood.moment
-    is_past_end = understood.asked_ms is not None and understood.is_latest
-    if is_past_end and state and state.cluster_id and own_timeline(alias, archive) is None:
-        raise CommandRefused(
-            gettext(
-                "The archive has nothing of this machine's cluster. See why: manage.py raftctl "
-                "status. It has another cluster up to %(time)s. To take that, add: --timeline "
-                "%(name)s"
-            )
-            % {"time": format_time(moment.time_ms), "name": moment.timeline.name}
-        )
+def other_timelines(archive: Archive, timeline: Timeline) -> list[Timeline]:
+    """Return the archive's timelines besides this one."""
+    found = archive.timelines() if len(archive.names()) > 1 else []
+    return [each for each in found if each.name != timeline.name]
 
 
-def own_timeline(alias: str, archive: Archive) -> Timeline | None:
-    """Return the timeline that the cluster of this machine's database writes, if there is one."""
+def lags(alias: str, timeline: Timeline) -> bool:
+    """Return whether this cluster's timeline lacks entries of this machine, even after a wait."""
     state = local_state(database_path(alias))
-    found = archive.timelines(f"{state.cluster_id.hex()}-") if state and state.cluster_id else []
-    return found[-1] if found else None
+    if state is None or state.cluster_id != timeline.cluster_id:
+        return False
+    status = archiving(alias)
+    is_own = status is None or status["timeline"] in {None, timeline.name}
+    return is_own and not wait_for_archive(alias, timeline)
 
 
 def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -> bool:
@@ -109,15 +115,8 @@ def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -
         index = state.applied_index if state else 0
     deadline = time.monotonic() + CATCH_UP_S
     while not timeline.bases_for(index):
-        if time.monotonic() > deadline or not _is_archiving(alias):
+        if time.monotonic() > deadline or not archiving(alias):
             return False
         time.sleep(POLL_S)
         timeline.refresh()
     return True
-
-
-def _is_archiving(alias: str) -> bool:
-    try:
-        return bool(wait_until_open(alias, timeout_s=STATUS_TIMEOUT_S).get("archive"))
-    except Unreachable:
-        return False

@@ -12,10 +12,11 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.node.database.uploads import space_problem
-from raftdjango.ops.as_of import own_timeline, wait_for_archive
+from raftdjango.ops.as_of import wait_for_archive
 from raftdjango.ops.backup import write_backup
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.plain_sqlite import DamagedCopy
+from raftdjango.ops.timelines import own_timeline
 from raftdjango.system_tables.schema import project_tables_and_views
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ class WayBack(NamedTuple):
 
 def _archive_with_all(alias: str) -> Timeline | None:
     """Return the cluster's timeline, if the archive keeps up with this machine."""
-    with suppress(ArchiveError):
+    with suppress(ArchiveError, CommandRefused):
         timeline = own_timeline(alias, open_archive(group_of(alias)))
         if timeline is not None and wait_for_archive(alias, timeline):
             return timeline

@@ -28,6 +28,7 @@ from unittest import mock
 import django
 
 from raftdjango.archive import Archive, Timeline
+from raftdjango.archive.reader import Choice
 from raftdjango.entries import entry_pb2
 from raftdjango.files.places import Folder, InStorage
 from tests.archive.s3 import S3Server
@@ -234,7 +235,10 @@ def _kept(seen: list[Sighting], timelines: list[Timeline]) -> list[Sighting]:
 def _check_time(timeline: Timeline, seen: Sighting) -> None:
     """An entry is dated after its worker began it, and before the witness saw it."""
     entry = next(timeline.entries(seen.index, seen.index))
-    assert timeline.at_time(seen.time_ms + LATENESS_MS).index >= seen.index, (seen[:3], entry)
+    assert Choice([timeline]).at_time(seen.time_ms + LATENESS_MS).index >= seen.index, (
+        seen[:3],
+        entry,
+    )
     if entry.command:
         begun_ns = int.from_bytes(entry_pb2.Command.FromString(entry.command).proposal_id[:8])
         # The proposals of some faults have random ids.

@@ -49,6 +49,7 @@ class Node:
             name="default",
             applied_index=self.applier.state.applied_index,
             term=1,
+            cluster_time_ms=lambda: self.applier.state.time_ms,
             has_caught_up=True,
             folder=self.folder,
             problems=Problems(),
@@ -186,21 +187,31 @@ def test_times_are_those_of_the_commit_by_this_clock():
     times = CommitTimes(lambda: clock.monotonic, lambda: clock.wall)
     times.observe(2, cluster_ms=100, applied_at_ms=1100)
     times.observe(2, cluster_ms=200, applied_at_ms=8000)  # It has waited for the applier.
-    times.read_clock()
+    times.read_clock(0)
     assert [times.time_of(2, each, None) for each in (100, 200)] == [5_001_100, 5_001_200]
     clock.wall -= 3  # This is noise.
-    times.read_clock()
+    times.read_clock(0)
     assert times.time_of(2, 201, None) == 5_001_200
     clock.wall -= 3_000_000  # The clock was set.
-    times.read_clock()
+    times.read_clock(0)
     assert times.time_of(2, 300, None) == 2_001_297
 
 
 def test_entries_from_before_an_outage_keep_their_time():
     times = CommitTimes(lambda: 0, lambda: 9_000_000)
     times.resume(2, cluster_ms=100, time_ms=5_000_000)
+    times.read_clock(700)
     proposed = (5_000_700 * 10**6).to_bytes(8)
     assert times.time_of(2, 300, proposed) == 5_000_200
-    assert times.time_of(3, 400, None) == 5_000_200
+    assert times.time_of(3, 400, None) == 5_000_300
     assert times.time_of(3, 500, proposed) == 5_000_700
-    assert times.time_of(3, 600, b"\xff" * 8) == 9_000_000
+    assert times.time_of(3, 600, b"\xff" * 8) == 8_999_900
+
+
+@pytest.mark.parametrize("hours", [-3, 3])
+def test_a_workers_clock_does_not_date_the_entries_that_a_node_has_missed(hours):
+    times = CommitTimes(lambda: 0, lambda: 90_000_000)
+    times.resume(2, cluster_ms=1000, time_ms=81_000_000)
+    times.read_clock(9_001_000)
+    proposed = ((82_000_000 + hours * 3_600_000) * 10**6).to_bytes(8)
+    assert times.time_of(3, 1_001_000, proposed) == 82_000_000

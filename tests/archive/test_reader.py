@@ -12,6 +12,7 @@ import pytest
 from django.core.files.storage import InMemoryStorage
 
 from raftdjango.archive import ArchiveError, MomentMissing, open_archive, pieces
+from raftdjango.archive.reader import Choice
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier, Command, Restore
 from raftdjango.files.places import InStorage
@@ -39,6 +40,10 @@ def add(source, count, time_ms=None):
     return source.flush()[0]
 
 
+def any_of(archive):
+    return Choice(archive.existing(""))
+
+
 def at(seconds):
     return START_MS + int(1000 * seconds)
 
@@ -52,12 +57,12 @@ def flip_a_bit(path):
 def test_a_time_gives_the_last_entry_up_to_it(source, folder):
     archive = open_archive("default", folder)
     times = [0, 0.999, 1, 3, 3.5, 4, 9, 1000]
-    assert [archive.at_time(at(each)).index for each in times] == [2, 2, 3, 5, 5, 6, 11, 11]
-    assert archive.at_index(7).time_ms == at(5)
+    assert [any_of(archive).at_time(at(each)).index for each in times] == [2, 2, 3, 5, 5, 6, 11, 11]
+    assert any_of(archive).at_index(7).time_ms == at(5)
     with pytest.raises(MomentMissing, match=r"begins after .* No earlier moment"):
-        archive.at_time(at(-1))
+        any_of(archive).at_time(at(-1))
     with pytest.raises(MomentMissing, match=r"ends before entry 20\. .* is entry 11 of"):
-        archive.at_index(20)
+        any_of(archive).at_index(20)
 
 
 def test_entries_come_back_as_they_were_written(source):
@@ -92,9 +97,9 @@ def test_a_harmed_segment_is_named_with_the_latest_moment(source, folder, harm):
     assert (raised.value.latest.index, raised.value.latest.time_ms) == (5, at(3))
     for seconds in (3.5, 5, 8):
         with pytest.raises(MomentMissing, match="is entry 5 of"):
-            timeline.at_time(at(seconds))
+            Choice([timeline]).at_time(at(seconds))
     source.base()
-    assert source.archive.at_time(at(9)).index == 11
+    assert any_of(source.archive).at_time(at(9)).index == 11
 
 
 def test_a_damaged_base_gives_way_to_an_older_one(source, folder, tmp_path):
@@ -116,7 +121,7 @@ def test_a_restore_is_reached_only_by_its_own_base(source, tmp_path):
     source.apply(Restore(bytes(32)))
     source.flush()
     with pytest.raises(MomentMissing, match=r"Entry 12 is a restore.* is entry 11 of"):
-        source.archive.at_index(12)
+        any_of(source.archive).at_index(12)
     source.base()
     add(source, 2)
     (timeline,) = source.archive.timelines()
@@ -133,7 +138,7 @@ def test_segments_may_overlap_and_be_merged_under_a_reader(source, folder):
         write_segment(timeline, part, after_ms=-1, machine="n.2", folder=pieces.MERGED)
     shutil.rmtree(folder / timeline.path / pieces.RECENT)
     assert [first, *reading] == entries
-    assert timeline.at_time(at(6)).index == 8
+    assert Choice([timeline]).at_time(at(6)).index == 8
 
 
 @pytest.mark.parametrize("first", [10, 12])
@@ -146,38 +151,24 @@ def test_entries_of_two_histories_are_never_joined(source, first):
         list(timeline.entries(3, 13))
 
 
-@pytest.mark.parametrize("jump_s", [-(10**8), 10**8])
-def test_a_clock_that_was_wrong_for_a_while_spoils_no_other_time(source, jump_s):
-    add(source, 2, at(jump_s))
-    add(source, 3, at(20))
-    found = [source.archive.at_time(at(each)).index for each in (5, 8.5, 21, 100)]
-    assert found == [7, 10, 15, 16]
-
-
-def test_a_time_that_came_twice_is_told(source):
-    add(source, 5, at(2.5))
-    moment = source.archive.at_time(at(4.2))
-    assert (moment.index, moment.others) == (6, (13,))
-
-
 def test_clocks_that_differ_a_little_give_the_earlier_entry(source):
     add(source, 3, at(8.4))
-    moment = source.archive.at_time(at(8.5))
-    assert (moment.index, moment.others) == (10, ())
+    moment = any_of(source.archive).at_time(at(8.5))
+    assert moment.index == 10
 
 
 def test_the_time_chooses_among_clusters_unless_they_ran_at_once(source, folder, tmp_path):
     archive = source.archive
     later = ArchivedDatabase(folder, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
     later.close()
-    found = [archive.at_time(at(each)).timeline.cluster_id for each in (5, 59, 60)]
+    found = [any_of(archive).at_time(at(each)).timeline.cluster_id for each in (5, 59, 60)]
     assert found == [source.timeline.cluster_id] * 2 + [b"\xaa"]
     add(source, 1, at(70))
     with pytest.raises(ArchiveError, match=r"Several clusters .* aa-1 \("):
-        archive.at_time(at(65))
-    assert archive.at_time(at(65), "0001").index == 11
+        any_of(archive).at_time(at(65))
+    assert Choice(archive.existing("0001")).at_time(at(65)).index == 11
     with pytest.raises(ArchiveError, match="has no timeline bb"):
-        archive.at_index(2, "bb")
+        archive.existing("bb")
 
 
 def test_a_storage_may_add_to_a_name_but_not_replace_it(tmp_path):
@@ -186,7 +177,7 @@ def test_a_storage_may_add_to_a_name_but_not_replace_it(tmp_path):
         source.base()
         first, second = source.archive.timelines()[0].bases
         assert first.name != second.name
-        assert source.archive.at_index(2).timeline.fetch_base(2, tmp_path / "base") == 2
+        assert any_of(source.archive).at_index(2).timeline.fetch_base(2, tmp_path / "base") == 2
         storage.get_available_name = lambda name, max_length: "random"
         with pytest.raises(ArchiveError, match="it has renamed"):
             source.base()
@@ -195,9 +186,9 @@ def test_a_storage_may_add_to_a_name_but_not_replace_it(tmp_path):
 
 def test_an_empty_or_missing_folder_is_told_apart(tmp_path):
     with pytest.raises(ArchiveError, match="no archive of default in"):
-        open_archive("default", tmp_path).at_index(1)
+        any_of(open_archive("default", tmp_path))
     with pytest.raises(ArchiveError, match=r"does not exist\. Make it, or mount it"):
-        open_archive("default", tmp_path / "gone").at_index(1)
+        any_of(open_archive("default", tmp_path / "gone"))
 
 
 def test_a_newer_format_asks_for_an_upgrade(source, monkeypatch):
@@ -205,4 +196,4 @@ def test_a_newer_format_asks_for_an_upgrade(source, monkeypatch):
         patch.setattr(pieces, "FORMAT", 2)
         add(source, 1)
     with pytest.raises(ArchiveError, match="Upgrade this machine"):
-        source.archive.at_index(12)
+        any_of(source.archive).at_index(12)

@@ -16,8 +16,9 @@ from tests.archive.storages import SlowListing
 class FakeFeed:
     """From the entry `forks_at` on, it has another history."""
 
-    def __init__(self, first_index=1, forks_at=10**9):
-        self.first_index, self.last_index, self._forks_at = first_index, 0, forks_at
+    def __init__(self, first_index=1, forks_at=10**9, last_index=0, ahead_ms=0):
+        self.first_index, self.last_index, self._forks_at = first_index, last_index, forks_at
+        self._ahead_ms = ahead_ms
 
     def cluster_ms(self, index):
         if self.first_index <= index <= self.last_index:
@@ -26,7 +27,10 @@ class FakeFeed:
 
     def read(self, after, bytes_max):
         indexes = range(after + 1, self.last_index + 1)
-        return [FeedEntry(each, 1, self.cluster_ms(each), each, None) for each in indexes]
+        return [
+            FeedEntry(each, 1, self.cluster_ms(each), each + self._ahead_ms, None)
+            for each in indexes
+        ]
 
 
 class Node(SegmentWriter):
@@ -122,3 +126,17 @@ def test_a_node_that_only_lags_stays_in_the_timeline(archive):
     two = Node(archive, "n2").sees(4)
     two.check_lead(has_all_entries=True)
     assert two.timeline.name == "aa-1"
+
+
+def test_a_node_that_restarts_stays_in_its_timeline_although_a_copy_has_a_newer_one(archive):
+    Node(archive, "n1").sees(9).writes()
+    Node(archive, "n1", forks_at=5).sees(12).writes()
+    restarted = Node(archive, "n1", last_index=10).sees(10)
+    assert ([*written(archive)], restarted.timeline.name) == (["aa-1", "aa-2"], "aa-1")
+
+
+def test_the_next_writer_gives_no_earlier_time_than_the_last_one(archive):
+    Node(archive, "n1", ahead_ms=3).sees(3).writes()
+    Node(archive, "n2").sees(8).writes()
+    times = [each.time_ms for each in archive.timelines()[0].entries(1, 8)]
+    assert times == [4, 5, 6, 6, 6, 6, 7, 8]

@@ -142,15 +142,15 @@ def test_a_base_is_old_only_by_both_clocks(source, monkeypatch, clock_s, cluster
     assert [span[:2] for span in source.archive.timelines()[0].spans()] == [(oldest, 20)]
 
 
-def test_an_ended_cluster_keeps_its_last_state(source, folder, tmp_path, monkeypatch):
+def test_another_cluster_is_never_pruned_however_long_it_is_quiet(
+    source, folder, tmp_path, monkeypatch
+):
     monkeypatch.setattr(upkeep, "unix_ms", lambda: at(1000))
     later = ArchivedDatabase(folder, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
     with closing(later):
         keeper, _ = make_upkeep(later, kept_s=10)
-        run(keeper, later)
-        assert source.archive.timelines()[0].spans()[0][:2] == (2, 20)
         run(keeper, later, 10**6)
-        assert source.archive.timelines()[0].spans()[0][:2] == (20, 20)
+        assert source.archive.timelines()[0].spans()[0][:2] == (2, 20)
 
 
 def test_damage_that_cuts_off_the_present_gets_a_new_base(source, folder, monkeypatch):

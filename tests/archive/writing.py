@@ -5,12 +5,13 @@ from __future__ import annotations
 import io
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import Applier, Gate, LogEntry, open_database
 from raftdjango.archive import Archive, Piece, Timeline, pieces
 from raftdjango.archive.writing import in_segments, write_base, write_segment
-from raftdjango.entries import Body, Command, FormCluster, RaiseLevel, encode_command
+from raftdjango.entries import Barrier, Body, Command, FormCluster, RaiseLevel, encode_command
 from raftdjango.entries.commands import LEVEL
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.files.places import Folder, Place
@@ -52,9 +53,12 @@ class ArchivedDatabase:
         self.connection = open_database(database)
         self.applier = Applier(self.connection)
         self.applier.prepare()
-        self.last = FeedEntry(0, 1, 0, time_ms, None)
+        self.last = FeedEntry(0, 0, 0, time_ms, None)
+        self._now_ms = time_ms
         self._pending: list[FeedEntry] = []
         self._after_ms = -1
+        self.clock_ms = 0
+        """How far the writer's clock is ahead."""
         nodes = (("n1", "http://127.0.0.1:7001"),)
         self.apply(FormCluster(cluster_id, group, nodes), RaiseLevel(LEVEL), time_ms=time_ms)
         self.base()
@@ -62,18 +66,23 @@ class ArchivedDatabase:
     def apply(
         self, *bodies: Body | Command | None, time_ms: int | None = None, rejection: str = ""
     ) -> FeedEntry:
-        """Apply entries in one batch, by default a second after the last. Return the last one."""
-        time_ms = self.last.time_ms + 1000 if time_ms is None else time_ms
+        """Apply entries in one batch, by default a second after the last. Return the last one.
+
+        Any other time begins a term, as if the cluster had been down until then.
+        """
+        term = self.last.term + (time_ms is not None)
+        self._now_ms = self._now_ms + 1000 if time_ms is None else time_ms
+        time_ms = self._now_ms + self.clock_ms
         log = []
         for index, body in enumerate(bodies, self.last.index + 1):
             cluster_ms = self.last.cluster_ms + 1000
             if not isinstance(body, Command | None):
                 body = Command(index.to_bytes(24, "big"), cluster_ms + 10_000, body)
-            log.append(LogEntry(index, 1, cluster_ms, body and encode_command(body)))
+            log.append(LogEntry(index, term, cluster_ms, body and encode_command(body)))
         self.applier.gate = Gate({each.index: rejection for each in log if rejection})
         for entry, done in zip(log, self.applier.apply_batch(log), strict=True):
             self.last = FeedEntry(
-                entry.index, 1, entry.time_ms, time_ms, entry.command, done.recorded, rejection
+                entry.index, term, entry.time_ms, time_ms, entry.command, done.recorded, rejection
             )
             self._pending.append(self.last)
         return self.last
@@ -97,6 +106,23 @@ class ArchivedDatabase:
             self.connection.backup(copy)
             data = io.BytesIO(copy.serialize())
         return write_base(self.timeline, data, io.BytesIO(), entry=self.last, machine="n1")
+
+    def idle(self, seconds: float) -> None:
+        """Let time pass while the cluster runs."""
+        self._now_ms += int(1000 * seconds)
+        self.last = replace(self.last, cluster_ms=self.last.cluster_ms + int(1000 * seconds))
+
+    def become(self, name: str) -> None:
+        """Go on in another timeline, as after `raftctl recover` or on a disk that was put back."""
+        self.flush()
+        self.timeline = self.archive.timeline(name)
+        self.connection.execute(
+            "UPDATE raftdjango_state SET cluster_id = ?", (self.timeline.cluster_id,)
+        )
+        self.applier.prepare()
+        self.apply(Barrier())
+        self.base()
+        self.flush()
 
     def close(self) -> None:
         self.flush()

@@ -12,6 +12,7 @@ from raftdjango.applier.digests import user_tables
 from raftdjango.client.ids import machine_mark
 from raftdjango.entries import BlindInsert, Command, Operation, Restore, Table, WriteSet
 from raftdjango.entries.feed import FeedEntry
+from raftdjango.sql.quoting import quote
 from tests.applier.replica import sql
 from tests.archive.writing import ArchivedDatabase
 
@@ -31,7 +32,7 @@ def at(clock: str) -> int:
 
 def contents(connection: sqlite3.Connection) -> dict[str, list[Any]]:
     return {
-        name: connection.execute(f"SELECT * FROM {name} ORDER BY 1").fetchall()
+        name: connection.execute(f"SELECT * FROM {quote(name)} ORDER BY 1").fetchall()
         for name in user_tables(connection)
     }
 

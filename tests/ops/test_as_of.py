@@ -17,7 +17,7 @@ from django.core.management import CommandError, call_command
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.ops import as_of, rehearsal, undo
+from raftdjango.ops import as_of, rehearsal, timelines, undo
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore_preview import preview
 from raftdjango.ops.verbs import backups
@@ -41,9 +41,12 @@ def shop(tmp_path: Path, settings) -> Iterator[Shop]:
 @pytest.fixture
 def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """This machine has the shop's database, and its raftnode is down."""
-    for module in (as_of, undo):
-        monkeypatch.setattr(module, "database_path", lambda alias: shop.folder.with_name("source"))
-    monkeypatch.setattr(as_of, "_is_archiving", lambda alias: False)
+    use_database(shop.folder.with_name("source"), monkeypatch)
+
+
+def use_database(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (as_of, timelines, undo):
+        monkeypatch.setattr(module, "database_path", lambda alias: path)
 
 
 def raftctl(*arguments: object) -> str:
@@ -282,7 +285,7 @@ def test_a_cluster_that_was_never_archived_is_not_taken_for_the_one_before_it(
     last = shop.order()
     shop.flush()
     Shop(tmp_path / "new", cluster_id=b"\xee" * 16, time_ms=at("15:00")).close()
-    monkeypatch.setattr(as_of, "database_path", lambda alias: tmp_path / "new" / "source")
+    use_database(tmp_path / "new" / "source", monkeypatch)
     backup = ["backup", tmp_path / "then", "--as-of", "10 minutes ago"]
     with pytest.raises(CommandError, match=f"nothing of this .*--timeline {shop.timeline.name}"):
         raftctl(*backup)

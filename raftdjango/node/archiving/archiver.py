@@ -12,6 +12,7 @@ import logging
 import math
 import threading
 from collections import deque
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,7 @@ from raftdjango.files.space import shortage
 from raftdjango.node.archiving import upkeep
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.bases import BaseFiles
+from raftdjango.node.archiving.neighbours import Neighbours
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.context import Part
 from raftdjango.node.limits import LOG_KEPT_BYTES
@@ -49,6 +51,8 @@ GAP_S = 30.0
 """How much longer a node waits that would leave a gap. Another may still have the entries."""
 SURVEY_S = 300.0
 """The time between two surveys of the whole timeline, while nothing calls for one."""
+NEIGHBOURS_S = 30.0
+"""The time between two looks for what other clusters have written."""
 RETRY_S = 2.0
 """The first pause before another survey while something is lacking. It doubles each time."""
 RETRY_MAX_S = 30.0
@@ -66,13 +70,17 @@ class Archiver(Part):
     ) -> None:
         self._state, self._opened, self._feed = state, state.opened, feed
         self._comparer, self._proposals = comparer, raft.proposals
-        compare = partial(post, asyncio.get_running_loop(), comparer.propose)
+        loop = asyncio.get_running_loop()
+        compare = partial(post, loop, comparer.propose)
+        self._write_entry = partial(post, loop, raft.proposals.submit_own, Barrier())
         self._files = BaseFiles(state.database, state.folder, compare=compare)
         comparer.on_comparison = self._files.on_comparison
         state.opened.applier.on_restore = self._files.on_restore
         raft.compaction.unneeded_by_feed = feed.unneeded_index
         state.problems.watch(Kind.ARCHIVE, lambda: self._facts()["problem"])
         self._archive: Archive | None = None
+        self._neighbours: Neighbours | None = None
+        self._greeted: set[str] = set()
         self._segments: SegmentWriter | None = None
         self._upkeep: upkeep.Upkeep | None = None
         self._waiting: deque[tuple[float, int]] = deque()
@@ -129,11 +137,22 @@ class Archiver(Part):
             {*self._opened.roster.members, state.machine}, key=lambda n: (n == leader, n)
         )
         self._rank = names.index(state.machine)
+        self._tell_of_neighbours()
         if not self._lacks_base:
             self._whole_at = now
         elif self._is_stalled(now):
             # Nodes step in for entries that wait. An idle cluster has none, and needs a base too.
             self._nudged_at = now
+            self._proposals.submit_own(Barrier())
+
+    def _tell_of_neighbours(self) -> None:
+        if (neighbours := self._neighbours) is None:
+            return
+        self._state.problems[Kind.ARCHIVE_IS_SHARED] = neighbours.sharing
+        self._state.problems[Kind.ARCHIVE_HAS_THE_SITE] = neighbours.site
+        if new := set(neighbours.writers) - self._greeted:
+            # An entry shows that this site lives, so no reader takes the other for its successor.
+            self._greeted |= new
             self._proposals.submit_own(Barrier())
 
     def _is_stalled(self, now: float) -> bool:
@@ -179,6 +198,7 @@ class Archiver(Part):
             "lag_s": round(lag_s, 1),
             "oldest_time": spans[0].first_ms / 1000 if spans else None,
             "complete_since": spans[-1].first_ms / 1000 if spans and is_whole else None,
+            "clock_ahead_s": round(self._feed.clock.ahead_ms() / 1000),
             "error": error,
             "problem": problem and sentence(problem.strip()),
         }
@@ -192,6 +212,8 @@ class Archiver(Part):
             if self._is_ending.wait(WRITE_S if is_begun else WRITE_S / 4):
                 break
             self._attempt("archive", self._round)
+            if self._neighbours is not None:
+                self._neighbours.recheck()
         self._attempt("archive", self._round)
 
     def _round(self) -> None:
@@ -200,7 +222,8 @@ class Archiver(Part):
             feed.forget()
             for index in self._files.restores():
                 self._files.drop(index)
-        feed.catch_up()
+        if feed.knows_time or self._is_ending.is_set():
+            feed.catch_up()
         # A base needs a comparison, and so that level.
         if not state.cluster_id or state.level < RESTORE_LEVEL:
             return
@@ -243,8 +266,8 @@ class Archiver(Part):
 
     def _is_look_due(self, segments: SegmentWriter) -> bool:
         waited_s = self._state.now() - self._looked_at
-        if self._feed.last_index == segments.index and "archive" not in self._errors:
-            return waited_s >= SURVEY_S
+        if segments.is_up_to_date and "archive" not in self._errors:
+            return waited_s >= NEIGHBOURS_S
         return waited_s >= 1.5 * WRITE_S or self._is_own_turn(segments)
 
     def _is_own_turn(self, segments: SegmentWriter) -> bool:
@@ -279,6 +302,8 @@ class Archiver(Part):
             self._ahead_since = 0.0
             has_all = state.role is Role.LEADER and state.core.commit_index < segments.index
             segments.check_lead(has_all_entries=has_all and state.has_caught_up)
+            if has_all and segments.index > self._feed.last_index:
+                self._write_entry()  # If the archive has another in its place, all nodes fork.
 
     def _before_segment(self) -> None:
         self._pause()
@@ -293,14 +318,28 @@ class Archiver(Part):
         while not self._is_closed.is_set():
             self._needs_survey.clear()
             self._attempt("upkeep", self._survey)
+            self._attempt("neighbours", self._look_around)
             if "upkeep" in self._errors:
                 self._is_closed.wait(retry_s)
             elif self._lacks_base:
                 self._needs_survey.wait(retry_s)
             else:
-                self._needs_survey.wait(every_s)
+                self._rest(every_s)
                 retry_s = RETRY_S / 2
             retry_s = min(2 * retry_s, RETRY_MAX_S)
+
+    def _rest(self, seconds: float) -> None:
+        """Wait for the next survey, and look for other timelines meanwhile."""
+        for _ in range(looks := math.ceil(seconds / NEIGHBOURS_S)):
+            if self._needs_survey.wait(seconds / looks):
+                return
+            self._attempt("neighbours", self._look_around)
+
+    def _look_around(self) -> None:
+        if self._archive is not None and self._segments is not None:
+            self._neighbours = self._neighbours or Neighbours(self._archive, self._state.database)
+            with suppress(ArchiveError):  # The survey tells of an archive that fails.
+                self._neighbours.look(self._segments.timeline.name, self._feed.clock.now_ms())
 
     def _survey(self) -> None:
         archive, segments = self._archive, self._segments

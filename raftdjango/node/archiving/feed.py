@@ -22,6 +22,7 @@ from raftdjango.applier import Applied
 from raftdjango.entries import encode_verdict, entry_pb2
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
+from raftdjango.node.archiving.clock import SteadyClock
 from raftdjango.node.archiving.notes import FILE_NAME, Notes
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.context import Part
@@ -32,7 +33,7 @@ from raftdjango.node.tasks import every, offload
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from raftcore.types import Entry
@@ -44,6 +45,8 @@ logger = logging.getLogger("raftdjango.node")
 
 
 CLOSE_S = 5.0
+CLOCK_TICKS = 5
+"""For how many seconds the first entries wait for the other members to confirm the time."""
 
 
 def remove_notes(group_dir: Path) -> None:
@@ -55,10 +58,14 @@ def remove_notes(group_dir: Path) -> None:
 class Feed(Part):
     """The feed of one group on this node. Create it before the applier starts."""
 
-    def __init__(self, state: GroupState) -> None:
+    def __init__(self, state: GroupState, clocks: Callable[[], Sequence[int]] = tuple) -> None:
+        """`clocks()` gives the present Unix time in milliseconds by each member that is heard."""
         self._state, self._log = state, state.opened.store
         self._notes = Notes(state.folder / FILE_NAME)
-        self._times = CommitTimes(monotonic_ms)
+        self._clocks = clocks
+        self._ticks_left = CLOCK_TICKS
+        self.clock = SteadyClock()
+        self._times = CommitTimes(monotonic_ms, self.clock.now_ms)
         self.read_index = 0
         """The archive needs no entry up to this one. Any thread may set it."""
         self._is_let_go = False
@@ -82,10 +89,16 @@ class Feed(Part):
         """The first entry that can be read, or the next one to come."""
         return max(self._first, self._log.first_index)
 
+    @property
+    def knows_time(self) -> bool:
+        """Whether entries can be dated. A machine may have started with a wrong clock."""
+        is_alone = self._state.is_alone and len(self._state.settings.nodes) < 2
+        return self.clock.was_confirmed or is_alone or self._ticks_left <= 0
+
     # -- on the event loop ---------------------------------------------------------------------
 
     async def run(self) -> None:
-        await every(1.0, self._note_queued)
+        await every(1.0, self._tick)
 
     async def close(self) -> None:
         """Note what is queued, and close the file."""
@@ -115,9 +128,11 @@ class Feed(Part):
             )
         return index if self._is_let_go else min(index, read)
 
-    def _note_queued(self) -> None:
+    def _tick(self) -> None:
         """Have the queued batches noted, even while the archive does not ask for them."""
-        if self._queued and (self._noting is None or self._noting.done()):
+        self.clock.compare(self._clocks())
+        self._ticks_left -= bool(self._queued)
+        if self._queued and self.knows_time and (self._noting is None or self._noting.done()):
             self._noting = self._state.tasks.start(offload(self.catch_up))
 
     # -- in threads ----------------------------------------------------------------------------
@@ -185,7 +200,7 @@ class Feed(Part):
         )
         term = term_of(last)
         is_one_term = term_of(first) == term
-        times.read_clock()
+        times.read_clock(self._state.cluster_time_ms())
         notes = [
             (
                 times.time_of(
@@ -211,7 +226,9 @@ class Feed(Part):
         self._first, self.last_index = first, last
         if last >= self._log.first_index:
             (entry,) = self._log.entries(last, last, 1)
-            self._times.resume(entry.term, entry.time_ms, self._notes.read(last, last)[0][0])
+            time_ms = self._notes.read(last, last)[0][0]
+            self._times.resume(entry.term, entry.time_ms, time_ms)
+            self.clock.resume(time_ms)
         found = []
         for entry in self._entries(last + 1, index):
             if (done := _as_it_was_applied(entry, database, applied.time_ms)) is None:

@@ -9,9 +9,11 @@ are the same on every node, so two writers only make segments overlap.
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import MomentMissing, pieces
+from raftdjango.archive.dating import SMALL_MS
 from raftdjango.archive.errors import PieceDamaged, PieceMissing
 from raftdjango.archive.writing import in_segments, write_segment
 
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from raftdjango.archive import Archive, Piece, Timeline
+    from raftdjango.entries.feed import FeedEntry
     from raftdjango.node.archiving.feed import Feed
 
 logger = logging.getLogger("raftdjango.node")
@@ -42,7 +45,11 @@ class SegmentWriter:
         self._gaps: set[tuple[int, int]] = set()
         """What other writers have skipped: the entry before each gap, and its last."""
         found = [name.partition("-") for name in archive.names()]
-        self._number = max((int(n) for id_, _, n in found if id_ == self._cluster), default=1)
+        numbers = sorted((int(n) for id_, _, n in found if id_ == self._cluster), reverse=True) or [
+            1
+        ]
+        # The newest may be that of a copy of this cluster.
+        self._number = next((n for n in numbers if numbers[1:] and self._is_own(n)), numbers[0])
         self.timeline: Timeline = archive.timeline(f"{self._cluster}-{self._number}")
         self.end: Piece | None = None
         """The segment with the last entry of the timeline."""
@@ -66,10 +73,15 @@ class SegmentWriter:
         """Whether this node lacks the entry that the timeline needs next."""
         return self.index + 1 < self._feed.first_index
 
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the timeline ends with this node's last entry, and not with another's."""
+        return self._feed.last_index == self.index and not (self.end and self._is_foreign(self.end))
+
     def look(self) -> None:
         """Find the end of the timeline, or of a new one if that end is another history's."""
         while (end := self._find_end()) and end != self._written:
-            if self._feed.cluster_ms(end.last) in {None, end.cluster_ms}:
+            if not self._is_foreign(end):
                 break
             self._fork(end.last - 1)
         self.end = end
@@ -105,7 +117,7 @@ class SegmentWriter:
                 feed.first_index - 1,
             )
             after = feed.first_index - 1
-        for piece in self._write(after, last, before_each):
+        for piece in self._write(after, last, before_each, self.end.latest_ms if self.end else 0):
             self.end = self._written = piece
 
     def fill_gaps(self, before_each: Callable[[], None]) -> None:
@@ -115,11 +127,14 @@ class SegmentWriter:
                 list(self._write(after, last, before_each))
             self._gaps.remove((after, last))
 
-    def _write(self, after: int, last: int, before_each: Callable[[], None]) -> Iterator[Piece]:
+    def _write(
+        self, after: int, last: int, before_each: Callable[[], None], since_ms: int = 0
+    ) -> Iterator[Piece]:
         known_ms = self._feed.cluster_ms(after)
         after_ms = -1 if known_ms is None else known_ms
         while after < last:
-            for segment in in_segments(self._feed.read(after, READ_BYTES)[: last - after]):
+            entries = self._feed.read(after, READ_BYTES)[: last - after]
+            for segment in in_segments(_not_before(since_ms, each) for each in entries):
                 before_each()
                 piece = write_segment(
                     self.timeline, segment, after_ms=after_ms, machine=self._machine
@@ -127,6 +142,15 @@ class SegmentWriter:
                 after, after_ms = piece.last, piece.cluster_ms
                 self.restores += piece.kind == pieces.RESTORE
                 yield piece
+
+    def _is_foreign(self, piece: Piece) -> bool:
+        return self._feed.cluster_ms(piece.last) not in {None, piece.cluster_ms}
+
+    def _is_own(self, number: int) -> bool:
+        """Return whether a timeline is known to end with one of this node's entries."""
+        recent = self._archive.timeline(f"{self._cluster}-{number}").listed(pieces.RECENT)
+        end = max(recent, key=lambda each: each.last, default=None)
+        return end is not None and self._feed.cluster_ms(end.last) == end.cluster_ms
 
     def _find_end(self) -> Piece | None:
         recent = self.timeline.listed(pieces.RECENT)
@@ -169,3 +193,8 @@ class SegmentWriter:
             former.name,
             self.timeline.name,
         )
+
+
+def _not_before(time_ms: int, entry: FeedEntry) -> FeedEntry:
+    """Keep the small difference between two writers' clocks from making the times run backwards."""
+    return replace(entry, time_ms=time_ms) if 0 < time_ms - entry.time_ms <= SMALL_MS else entry

@@ -7,30 +7,22 @@ gets the time of its commit. Between terms, cluster time may have stood still.
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
+
+from raftdjango.archive.dating import SMALL_MS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 DRIFT = 1e-4
 """How much faster this machine's clock may run than the leader's."""
-JITTER_MS = 1000
-"""A time that is earlier than the one before it by less than this is no jump of the clock."""
-
-
-def unix_ms() -> int:
-    """Return the time of day."""
-    return time.time_ns() // 1_000_000
 
 
 class CommitTimes:
     """Computes the times of entries, in the order of the log."""
 
-    def __init__(
-        self, monotonic_ms: Callable[[], int], wall_ms: Callable[[], int] = unix_ms
-    ) -> None:
+    def __init__(self, monotonic_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         self._monotonic_ms = monotonic_ms
         self._wall_ms = wall_ms
         self._soonest: dict[int, tuple[int, int]] = {}
@@ -38,10 +30,12 @@ class CommitTimes:
         self._offsets: dict[int, int] = {}
         """By term: Unix time minus cluster time."""
         self._last_ms = 0
+        self._last_offset: int | None = None
+        self._present_offset = 0
 
     def resume(self, term: int, cluster_ms: int, time_ms: int) -> None:
         """Go on after an entry to which an earlier run has given this time."""
-        self._offsets[term] = time_ms - cluster_ms
+        self._offsets[term] = self._last_offset = time_ms - cluster_ms
         self._last_ms = time_ms
 
     def observe(self, term: int, cluster_ms: int, applied_at_ms: int) -> None:
@@ -51,23 +45,28 @@ class CommitTimes:
         if delay <= least + DRIFT * (applied_at_ms - seen_at):
             self._soonest[term] = delay, applied_at_ms
 
-    def read_clock(self) -> None:
-        """Read the time of day, by which `time_of` goes from now on."""
+    def read_clock(self, cluster_ms: int) -> None:
+        """Read the time of day, by which `time_of` goes from now on, at this cluster time."""
+        self._present_offset = self._wall_ms() - cluster_ms
         ahead_ms = self._wall_ms() - self._monotonic_ms()
         for term, (delay, _) in self._soonest.items():
             self._offsets[term] = delay + ahead_ms
 
     def time_of(self, term: int, cluster_ms: int, proposal_id: bytes | None) -> int:
         """Return the Unix time of the next entry."""
-        if (offset := self._offsets.get(term)) is not None:
-            time_ms = cluster_ms + offset
-            if 0 < self._last_ms - time_ms < JITTER_MS:
-                time_ms = self._last_ms
-        else:
-            # This node did not see the term. A proposal's id begins with the time of its worker.
-            proposed_ms = int.from_bytes((proposal_id or b"")[:8]) // 1_000_000
-            time_ms = min(max(proposed_ms, self._last_ms) or self._wall_ms(), self._wall_ms())
-        self._last_ms = time_ms
+        if (offset := self._offsets.get(term)) is None:
+            # This node did not see the term. A proposal's id begins with the time of its worker,
+            # whose clock counts only as far as cluster time may have stood still.
+            offset, least = self._present_offset, self._last_offset
+            if proposal_id or least is not None:
+                proposed_ms = int.from_bytes((proposal_id or b"")[:8]) // 1_000_000
+                offset = min(proposed_ms - cluster_ms, offset)
+            if least is not None:
+                offset = max(offset, least)
+        time_ms = cluster_ms + offset
+        if 0 < self._last_ms - time_ms <= SMALL_MS:
+            time_ms = self._last_ms
+        self._last_ms, self._last_offset = time_ms, offset
         return time_ms
 
     def forget_before(self, term: int) -> None:

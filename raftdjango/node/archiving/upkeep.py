@@ -14,7 +14,7 @@ from raftdjango.archive.errors import PieceDamaged
 from raftdjango.archive.writing import write_base
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.files.places import Folder
-from raftdjango.node.archiving.times import unix_ms
+from raftdjango.node.archiving.clock import unix_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -197,10 +197,5 @@ class Upkeep:
 
         if isinstance(place := self.timeline.place, Folder):
             place.remove_abandoned(self.timeline.path)
-        if (oldest := tidying.prune(self.timeline, is_old, self._pause)) is None:
-            return
-        for name in set(self._archive.names()) - {self.timeline.name}:
-            for other in self._archive.timelines(name):
-                # Its last state stays: it may be all that is left of another cluster.
-                if other.name == name and other.times()[1] < oldest.latest_ms:
-                    tidying.prune(other, lambda base: True, self._pause)
+        # Other timelines stay whole: nothing shows whether their site has ended or is only quiet.
+        tidying.prune(self.timeline, is_old, self._pause)

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.archive import MomentMissing
-from raftdjango.ops.as_of import now_ms, own_timeline, wait_for_archive
+from raftdjango.archive.dating import Dating
+from raftdjango.ops.as_of import lags, other_timelines, present
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.timelines import choose
 from raftdjango.ops.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
-    from raftdjango.archive import Archive, Timeline
+    from collections.abc import Iterator
+
+    from raftdjango.archive import Archive, Moment, Timeline
+    from raftdjango.ops.history.reading import Change
 
 AROUND_MS, LENGTH_MS = 5 * 60_000, 60 * 60_000
 """How far a window reaches to both sides of a time, and how long it is without a beginning."""
@@ -28,6 +31,12 @@ class Window(NamedTuple):
     after: int
     last: int
     notes: list[str]
+    dating: Dating
+
+    def dated(self, change: Change) -> Change:
+        """Give a transaction its right time, if the archive has that of a wrong clock."""
+        change.time_ms = change.last_time_ms = self.dating.time_of(change.index, change.time_ms)
+        return change
 
 
 def find_window(
@@ -40,61 +49,74 @@ def find_window(
     until: str | None = None,
 ) -> Window:
     """Return the window that the operator has named by times or log indexes."""
-    now = now_ms()
+    choice, clock = choose(alias, archive, timeline_name), present(alias)
+    now = clock.now_ms
+    named: dict[str | None, Moment] = {}
+    """The entries that are named by their indexes. They count, whatever their times are."""
 
     def parse(text: str) -> int:
-        index = parse_index(text)
-        if index is None:
+        if (index := parse_index(text)) is None:
             return parse_time(text, now)
-        return archive.at_index(index, timeline_name).time_ms
+        moment = named[text] = choice.at_index(index)
+        return Dating(moment.timeline, moment.time_ms).time_of(index, moment.time_ms)
 
     middle = None if around is None else parse(around)
-    until_ms = now if middle is None else min(now, middle + AROUND_MS)
+    until_ms = now if middle is None else min(max(now, middle), middle + AROUND_MS)
     until_ms = until_ms if until is None else parse(until)
     since_ms = until_ms - LENGTH_MS if middle is None else middle - AROUND_MS
     since_ms = since_ms if since is None else parse(since)
-    if since_ms > until_ms:
+    is_open = around is None and until is None  # It ends with the last entry, whatever its time.
+    if since in named and (is_open or until in named):
+        is_reversed = not is_open and named[since].index > named[until].index
+    else:
+        is_reversed = since_ms > until_ms
+    if is_reversed:
         raise CommandRefused(
             gettext("%(since)s is after %(until)s. Name the earlier time with --since.")
             % {"since": format_time(since_ms), "until": format_time(until_ms)}
         )
-    own = own_timeline(alias, archive)
-    lags = own is not None and until_ms >= own.times()[1] and not wait_for_archive(alias, own)
-    timelines = archive.existing(timeline_name)
-    begun = [each for each in timelines if each.times()[0] <= until_ms]
-    *earlier, timeline = begun or timelines[:1]
-    notes = [
-        gettext("Another cluster wrote at that time too. To see it, add: --timeline %(name)s")
-        % {"name": each.name}
-        for each in earlier
-        if each.times()[1] >= since_ms
-    ]
-    if lags and own and own.name == timeline.name:
-        notes.append(
-            gettext("The archive ends at %(time)s, and lacks later entries that this machine has.")
-            % {"time": format_time(timeline.times()[1])}
+    if moment := named.get(until or around):
+        timeline = moment.timeline
+    else:
+        timeline = choice.newest() if is_open else choice.running_at(until_ms)
+    is_behind = (is_open or until_ms >= timeline.times()[1]) and lags(alias, timeline)
+    dating = Dating(timeline, since_ms - 1, until_ms, present=clock)
+    first, last = dating.meaning(since_ms - 1), dating.meaning(until_ms)
+    after = first.indexes[0] if first.last else 0
+    # Entries that are missing before `following` may be of that time too.
+    up_to = timeline.end.last if is_open else max([last.following - 1, *last.indexes])
+    for moment in [each for each in named.values() if each.timeline is timeline]:
+        after, up_to = min(after, moment.index - 1), max(up_to, moment.index)
+    after = max([after, *(span.first for span in timeline.spans()[:1])])
+    up_to = min(up_to, choice.last_of(timeline))
+    window = Window(since_ms, until_ms, timeline, after, up_to, [], dating)
+    window.notes.extend(_notes(archive, window, first.doubt or last.doubt, is_behind=is_behind))
+    return window
+
+
+def _notes(archive: Archive, window: Window, doubt: str, *, is_behind: bool) -> Iterator[str]:
+    """Yield why the window may lack what the operator looks for, or have more."""
+    timeline, since_ms = window.timeline, window.since_ms
+    others = other_timelines(archive, timeline)
+    for each in others:
+        if each.times()[0] <= window.until_ms and each.times()[1] >= since_ms:
+            text = gettext(
+                "Another cluster wrote at that time too. To see it, add: --timeline %(name)s"
+            )
+            yield text % {"name": each.name}
+    end_ms = window.dating.time_of(timeline.end.last, timeline.end.latest_ms)
+    if is_behind:
+        text = gettext(
+            "The archive ends at %(time)s, and lacks later entries that this machine has."
         )
-    spans = timeline.spans()
-    if spans and since_ms < spans[0].first_ms:
+        yield text % {"time": format_time(end_ms)}
+    elif end_ms < since_ms:
+        yield gettext("The archive's last entry is of %(time)s.") % {"time": format_time(end_ms)}
+    if doubt:
+        text = gettext("%(why)s So this list has all that may be of that time, by any clock.")
+        yield text % {"why": doubt}
+    if (spans := timeline.spans()) and since_ms < spans[0].first_ms:
         text = gettext("The archive begins at %(time)s.")
-        if timeline is not timelines[0]:
+        if others:
             text = gettext("This cluster's timeline begins at %(time)s.")
-        notes.append(text % {"time": format_time(spans[0].first_ms)})
-    after, last = _bounds(timeline, since_ms, until_ms)
-    after = max(after, spans[0].first) if spans else after
-    return Window(since_ms, until_ms, timeline, after, last, notes)
-
-
-def _bounds(timeline: Timeline, since_ms: int, until_ms: int) -> tuple[int, int]:
-    """Return two indexes that enclose the times. A damaged or missing piece lies between them."""
-    pieces = [*timeline.bases, *timeline.segments]
-    after = max((each.last for each in pieces if each.latest_ms < since_ms), default=0)
-    end = timeline.end.last
-    last = min((each.first - 1 for each in pieces if each.earliest_ms > until_ms), default=end)
-    with suppress(MomentMissing):
-        moment = timeline.at_time(since_ms - 1)
-        after = min([moment.index, *moment.others])
-    with suppress(MomentMissing):
-        moment = timeline.at_time(until_ms)
-        last = max([moment.index, *moment.others])
-    return after, last
+        yield text % {"time": format_time(spans[0].first_ms)}

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import described
 from raftdjango.ops.history.counting import TableCount
 from raftdjango.ops.history.summary import deleted_first
 from raftdjango.ops.times import format_time, local_time
-from raftdjango.ops.verbs.formatting import format_number, format_table
+from raftdjango.ops.verbs.formatting import format_number, format_table, plain, shell_word
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -25,7 +24,9 @@ if TYPE_CHECKING:
 def restore_command(*arguments: object, **options: object) -> str:
     """Return a command line of `restore`, without the options that are empty."""
     named = [word for name, value in options.items() if value for word in (f"--{name}", value)]
-    return shlex.join(["manage.py", "raftctl", "restore", *map(str, [*named, *arguments])])
+    return " ".join(
+        ["manage.py raftctl restore", *(shell_word(str(w)) for w in (*named, *arguments))]
+    )
 
 
 def moment_json(understood: Understood) -> dict[str, Any]:
@@ -37,7 +38,7 @@ def moment_json(understood: Understood) -> dict[str, Any]:
         "time": local_time(moment.time_ms).isoformat(),
         "timeline": moment.timeline.name,
         "latest": understood.is_latest,
-        "others": moment.others,
+        "others": [],  # A time that has other meanings is refused.
     }
 
 
@@ -56,11 +57,6 @@ def format_moment(text: str, understood: Understood) -> str:
             f"The archive has several timelines. This is {described([moment.timeline])}. With "
             f"--timeline you can choose {described(others)}."
         )
-    if moment.others:
-        lines.append(
-            "A machine's clock was wrong, and also showed that time at log index "
-            f"{' and '.join(map(str, moment.others))}. Give --as-of an index to choose."
-        )
     return "\n".join(lines)
 
 
@@ -77,12 +73,14 @@ def format_plan(plan: Plan) -> str:
     """Return what `restore --missing-rows` shows before it asks."""
     headings = ["table", "rows to bring back", "to link again", "in conflict"]
     rows = [[table.name, *map(format_number, table[1:])] for table in plan.tables]
-    return "\n".join([format_table(headings, rows, right=set(headings[1:])), *plan.notes])
+    return "\n".join(
+        [format_table(headings, rows, right=set(headings[1:])), *map(plain, plan.notes)]
+    )
 
 
 def format_conflicts(plan: Plan) -> str:
     """Return the list of the rows that cannot come back."""
-    lines = [f"  * {conflict}" for conflict in plan.conflicts]
+    lines = [f"  * {plain(conflict)}" for conflict in plan.conflicts]
     return "\n".join(["These rows cannot come back, and neither can their children:", *lines])
 
 
@@ -127,7 +125,7 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
             "--table, or raise --limit."
         )
     lines += window.notes
-    lines += [f"Some entries are left out. {problem}" for problem in problems]
+    lines += [f"Some entries are left out. {plain(problem)}" for problem in problems]
     return "\n".join(lines) + "\n"
 
 

@@ -1,0 +1,82 @@
+"""Tells the operator of the other timelines in the archive: another site's, or this site's data."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftdjango.archive import ArchiveError, pieces
+from raftdjango.archive.reader import has_writes, is_blank, wrote_beside
+from raftdjango.archive.timeline import local_time
+from raftdjango.client.local_database import has_project_tables
+from raftdjango.conf import replicated_aliases
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.archive import Archive, Timeline
+
+ACTIVE_MS = 24 * 3_600_000
+"""For how long after its last write another cluster counts as a writer."""
+
+
+class Neighbours:
+    """What a node has last seen of the other timelines. The event loop reads its attributes."""
+
+    def __init__(self, archive: Archive, database: Path) -> None:
+        self._archive, self._database = archive, database
+        self.writers: list[str] = []
+        """The timelines that other clusters write."""
+        self.site = ""
+        """The text of the problem that this cluster is empty and another timeline is not."""
+
+    @property
+    def sharing(self) -> str:
+        """The text of the problem that another cluster writes here."""
+        folders = " and ".join(f"{self._archive.group}/{name}" for name in self.writers)
+        return folders and (
+            f"Another cluster writes to the archive in {self._archive.place.label} too, in "
+            f"{folders}. Commands here leave that alone. Give the site that came later, such as "
+            "staging, an ARCHIVE of its own, and restart its raftnodes. Then move that site's "
+            "folder out of this archive, or wait a day for this warning to end."
+        )
+
+    def look(self, own_name: str, now_ms: int) -> None:
+        """List the archive. Without other timelines, that is one request."""
+        archive = self._archive
+        others = [archive.timeline(name) for name in sorted(archive.names()) if name != own_name]
+        own = archive.timeline(own_name)
+        self.writers = [each.name for each in others if _is_written(each, own, now_ms)]
+        self.site = self._describe_site(own, others) if others else ""
+
+    def recheck(self) -> None:
+        """End the problem of an empty cluster as soon as that has tables."""
+        if self.site and has_project_tables(self._database):
+            self.site = ""
+
+    def _describe_site(self, own: Timeline, others: list[Timeline]) -> str:
+        if has_project_tables(self._database):
+            return ""
+        for each in (own, *others):
+            each.refresh()
+        full = [each for each in others if each.bases and not is_blank(each)]
+        if not full or has_writes(own):
+            return ""
+        command = "manage.py raftctl restore --as-of latest"
+        if len(replicated_aliases()) > 1:
+            command += " --all. If the other databases have their data, replace --all by --database"
+        return (
+            f"This cluster has no tables, but the archive in {self._archive.place.label} has a "
+            f"site, up to {local_time(max(each.end.latest_ms for each in full))}. To bring that "
+            f"back, before you migrate: {command}. If this is another site, give it an ARCHIVE of "
+            "its own."
+        )
+
+
+def _is_written(other: Timeline, own: Timeline, now_ms: int) -> bool:
+    with suppress(ArchiveError):  # Another site's folder may be closed to this one.
+        end = max(other.listed(pieces.RECENT), key=lambda each: each.last, default=None)
+        if end is not None and now_ms - end.latest_ms < ACTIVE_MS:
+            own.bases = own.bases or own.listed(pieces.BASES)
+            return bool(own.bases) and wrote_beside(end, own)
+    return False

@@ -1,0 +1,63 @@
+"""One machine's wrong clock does not move the time by which a node dates entries."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.archive.dating import BRIEF_MS
+from raftdjango.node.archiving.clock import SteadyClock
+
+HOURS = 3 * 3_600_000
+START_MS = 1_800_000_000_000
+
+
+class Machine:
+    def __init__(self, ahead_ms=0):
+        self.uptime_ms, self.ahead_ms = 0, ahead_ms
+        self.clock = SteadyClock(lambda: self.true_ms + self.ahead_ms, lambda: self.uptime_ms)
+
+    @property
+    def true_ms(self):
+        return START_MS + self.uptime_ms
+
+    def errors(self, seconds, *others_ahead_ms):
+        """Run beside other members, and return by how much the clock was wrong meanwhile."""
+        found = []
+        for _ in range(seconds):
+            self.uptime_ms += 1000
+            self.clock.compare([self.true_ms + each for each in others_ahead_ms])
+            found.append(self.clock.now_ms() - self.true_ms)
+        return list(dict.fromkeys(found))
+
+
+@pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS])
+def test_a_clock_that_is_outvoted_never_counts(wrong_ms):
+    machine = Machine(wrong_ms)
+    assert machine.errors(1000, 0, 0) == [0]
+    assert machine.clock.ahead_ms() == wrong_ms
+    assert machine.errors(1000, 0) == [0]  # One of the two others is down.
+    machine.ahead_ms = 0
+    assert machine.errors(1000, wrong_ms, 0) == machine.errors(1000, wrong_ms) == [0]
+
+
+@pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS])
+def test_a_lone_clock_is_followed_only_when_its_jump_lasts(wrong_ms):
+    machine = Machine()
+    for machine.ahead_ms in (wrong_ms, 0, wrong_ms):
+        assert machine.errors(BRIEF_MS // 1000 - 1) == [0]
+    assert machine.errors(5) == [0, wrong_ms]
+
+
+def test_reports_that_come_late_are_no_jump_but_a_correction_of_all_clocks_is():
+    machine = Machine()
+    assert machine.errors(2, 0, 0) == machine.errors(2, -9000, -9000) == [0]
+    machine.ahead_ms = HOURS
+    assert machine.errors(10, HOURS, HOURS) == [0, HOURS]
+
+
+def test_a_node_that_starts_with_its_clock_behind_goes_on_from_its_last_time():
+    machine = Machine(-HOURS)
+    machine.clock.resume(START_MS - 20_000)
+    assert machine.errors(10) == [-20_000]
+    machine.ahead_ms = 0
+    assert machine.errors(1) == [0]

@@ -37,6 +37,17 @@ def local_state(path: Path) -> AppliedState | None:
         return None
 
 
+def has_project_tables(path: Path) -> bool:
+    """Return whether the database has tables of the project. One that cannot be read may have."""
+    if not path.exists():
+        return False
+    try:
+        with closing(connect_read_only(path)) as connection:
+            return bool(project_tables_and_views(connection))
+    except (sqlite3.Error, UnicodeDecodeError):
+        return True
+
+
 def not_adopted(path: Path) -> str:
     """Return instructions if the file has tables but belongs to no cluster, or an empty string.
 

@@ -16,7 +16,7 @@ class FeedEntry:
     cluster_ms: int
     """The cluster time that the leader stamped on the entry."""
     time_ms: int
-    """The Unix time of the commit, by one node's clock. It falls if that clock is set back."""
+    """The Unix time of the commit, as one node has judged it: see `archive/dating.py`."""
     command: bytes | None
     """The encoded command, or None for an entry of Raft's own."""
     verdict: bytes = b""

@@ -27,6 +27,7 @@ from raftdjango.node.raft.replication import Replication
 from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.node.replica.member import MemberSource
 from raftdjango.node.status.activity.exchange import ActivityExchange
+from raftdjango.node.status.clocks import member_clocks
 from raftdjango.node.status.member import RaftStatus
 from raftdjango.node.status.readiness import Readiness
 from raftdjango.node.status.reports import REPORT_S, MemberReports
@@ -83,7 +84,7 @@ class Group:
         if lasting.is_from_copy or not state.settings.archive:
             remove_notes(state.folder)
         if state.settings.archive:
-            self._feed = Feed(state)
+            self._feed = Feed(state, lambda: member_clocks(state.peers))
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
         self.activity = ActivityExchange(state, raft.locks, lasting.activity)
         self._readiness = Readiness(state, lasting.first_ready)

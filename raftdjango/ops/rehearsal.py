@@ -15,9 +15,10 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of, replicated_aliases
 from raftdjango.files.progress import no_progress
 from raftdjango.ops.adopt import prepare_file
-from raftdjango.ops.as_of import own_timeline, wait_for_archive
+from raftdjango.ops.as_of import wait_for_archive
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.replay import Replay, back_up_as_of, damage_met, replay_to
+from raftdjango.ops.timelines import own_timeline
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, Timeline

@@ -101,6 +101,8 @@ class ArchiveStatus(TypedDict):
     lag_s: float
     oldest_time: float | None
     complete_since: float | None
+    clock_ahead_s: int
+    """Of this machine, against the clock that dates its entries. A node of 0.3 lacks it."""
     error: str
     problem: str
 

@@ -22,6 +22,7 @@ from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.status import Unreachable
 from raftdjango.ops.verbs import BY_VERB, OPERATIONS
+from raftdjango.ops.verbs.formatting import plain
 
 REFUSED = 1
 NOT_TRIED = 2
@@ -88,14 +89,19 @@ class Command(BaseCommand):
                 _refuse_on_replica(verb)
             operation(alias, terminal, **options).run()
         except (WrongUsage, Unreachable) as error:
-            raise CommandError(str(error), returncode=NOT_TRIED) from None
+            raise CommandError(_message(error), returncode=NOT_TRIED) from None
         except (CommandRefused, ArchiveError, ReplicationError) as error:
-            raise CommandError(str(error), returncode=REFUSED) from None
+            raise CommandError(_message(error), returncode=REFUSED) from None
         except KeyboardInterrupt:
             message = f"Interrupted. {operation.after_interrupt}"
             raise CommandError(message, returncode=REFUSED) from None
         finally:
             terminal.end_progress()
+
+
+def _message(error: Exception) -> str:
+    """Return an error's text, which may quote names and values, so that a terminal only shows it."""
+    return "\n".join(map(plain, str(error).split("\n")))
 
 
 def _seconds(text: str) -> float:

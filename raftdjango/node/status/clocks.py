@@ -9,13 +9,26 @@ from statistics import median_low
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
+from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from raftdjango.node.link.peers import Peers
+
 DIFFERENCE_S_MAX = 5.0
 ROUND_TRIP_S_MAX = 2.0
 """A report that has been on its way for longer says nothing of its sender's clock."""
+REPORT_VALID_S = 3.0
+
+
+def member_clocks(peers: Peers) -> list[int]:
+    """Return the present Unix time in milliseconds by each member that has just reported."""
+    return [
+        round(1000 * (report.wall_s + peers[member].age_s(MemberReport)))
+        for member, report in peers.recent(MemberReport, REPORT_VALID_S).items()
+        if report.HasField("wall_s")
+    ]
 
 
 def describe_wrong_clock(node: str, ahead_s: Mapping[str, float]) -> str:

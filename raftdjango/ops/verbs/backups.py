@@ -20,7 +20,7 @@ from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of
 from raftdjango.files.places import FIT_PLACES, get_storage, why_unfit
 from raftdjango.files.progress import no_progress
-from raftdjango.ops.as_of import find_moment, now_ms, refuse_earlier_cluster
+from raftdjango.ops.as_of import find_moment, now_ms
 from raftdjango.ops.audit_trail import note_backup
 from raftdjango.ops.backup import back_up, backup_order, check_not_diverged
 from raftdjango.ops.backup_storage import (
@@ -129,8 +129,6 @@ class FileOperation(Operation):
         alias, options = self.alias, self.options
         archive = open_archive(group_of(alias), options.archive)
         understood = find_moment(alias, archive, options.as_of, options.timeline, self.typed_ms)
-        if not (options.archive or options.timeline):
-            refuse_earlier_cluster(alias, archive, understood)
         self.result["as_of"] = text.moment_json(understood)
         self.dialog.say(text.format_moment(options.as_of, understood))
         timeline, index = understood.moment.timeline, understood.moment.index
@@ -381,10 +379,9 @@ class History(Operation):
             with closing(changes):
                 summary = summarize(
                     (
-                        change
+                        window.dated(change)
                         for change in changes
-                        if window.since_ms <= change.time_ms <= window.until_ms
-                        and (not tables or tables.keys() & map(fold_case, change.tables))
+                        if not tables or tables.keys() & map(fold_case, change.tables)
                     ),
                     options.limit,
                 )

@@ -39,6 +39,12 @@ failing = stuck.failing
 CASES = {}
 ELSEWHERE = {
     Kind.SQLITE_LOCKED: "node/test_faults.py::test_who_keeps_the_write_lock_is_named_and_then_all_goes_on",
+    Kind.ARCHIVE: "archive/test_nodes.py::test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it",
+    **dict.fromkeys(
+        (Kind.ARCHIVE_IS_SHARED, Kind.ARCHIVE_HAS_THE_SITE),
+        "archive/test_accidents.py::"
+        "test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works",
+    ),
     Kind.BEING_ADDED: "shards/test_cluster.py::test_the_count_grows",
     Kind.OLD_WORKER: "cluster/test_upgrades.py::test_older_releases_are_refused_and_the_advice_works",
     Kind.CERTIFICATE: "api/test_tls.py::test_a_renewed_certificate_is_used_and_half_a_renewal_is_not",

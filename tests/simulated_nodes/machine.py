@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftdjango.conf import Settings
+from raftdjango.node.database_lock import lock_path
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.member import RaftNode
 from raftdjango.node.raft import marks
@@ -277,7 +278,9 @@ class Machine:
         """Free the threads, connections and file locks of a process that has ended."""
         self._ended_nodes.append(self.node)
         self.process.end()
-        held = *descriptors_in(self.settings.data_dir), *descriptors_in(self.folder, ".lock")
+        held = list(descriptors_in(self.settings.data_dir))
+        for lock in map(lock_path, self.databases.values()):
+            held += descriptors_in(lock.parent, f"/{lock.name}")
         for descriptor in held:
             # The number stays taken, since the process' objects may yet close it.
             os.dup2(self.cluster.closed_file, descriptor)

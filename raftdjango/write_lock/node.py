@@ -15,6 +15,7 @@ from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.worker_pb2 import LockState
 from raftdjango.write_lock.leader import SILENCE_S, KeeperHost, LockKeeper
 from raftdjango.write_lock.limits import LOCK_BYTES_MAX, LOCKING_MAX
+from raftdjango.write_lock.turns import Turns
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -127,7 +128,7 @@ class Locks:
 
     def __init__(self, host: LocksHost, *, election_timeout_s: float) -> None:
         self._host = host
-        self._lapse_s = max(election_timeout_s / 2, REPEAT_S)
+        self.turns = Turns(lapse_s=max(election_timeout_s / 2, REPEAT_S))
         self._transactions: dict[bytes, _Transaction] = {}
         self._awaiting_apply: set[bytes] = set()
         """The tokens of the requests that may advance when more entries are applied."""
@@ -249,15 +250,8 @@ class Locks:
         if granted and request.answered and (params.at_once or host.applied_index >= granted.index):
             self._deliver_grant(token, transaction, request, granted)
             return
-        # Waiting for the applier counts as progress, because a large entry may take long to reach a
-        # majority. A leader without a majority steps down by itself, which ends the wait.
-        awaited = max(request.after, granted.index if granted else 0) if host.leader else 0
-        if (
-            host.applied_index < max(host.commit_index, awaited)
-            and host.has_caught_up
-            and not host.held_up()
-        ):
-            request.progress_at = now
+        rests = not params.rows and self.turns.rests(now)
+        self._note_progress(request, now, rests=rests)
         if params.stall_timeout_ms:
             is_late = now - request.progress_at >= params.stall_timeout_ms / 1000
             is_late |= request.answered is None and now >= request.answer_by + SILENCE_S
@@ -265,21 +259,42 @@ class Locks:
             is_late = now >= request.answer_by
         if is_late:
             self._give_up(token, transaction, request)
-        elif granted is not None and not params.rows and now - request.granted_at >= self._lapse_s:
+        elif granted is not None and not params.rows and self._has_lapsed(request, now):
             # This machine lags and must not starve the others. It releases the lock, and asks again
             # when it has caught up.
+            self.turns.on_turn(granted.index, now - request.granted_at, now)
             transaction.unlocked, request.after = request.number, granted.index
             request.reset()
             self._confirm(token, transaction)
-        elif not request.number and self._may_ask(request):
+        elif not (request.number or rests) and self._may_ask(request):
             self._last_number += 1
             request.number = self._last_number
             self._confirm(token, transaction)
         elif params.stall_timeout_ms and request.answered is not None and now >= request.answer_by:
             answered, request.answered = request.answered, None
             answered(LockState(waiting=True, why=self._describe_wait(request)))
-        if transaction.request is request and (request.granted or not request.number):
+        # After a rest, `sweep` sends the requests in the order in which they have come.
+        if transaction.request is request and (request.granted or not (request.number or rests)):
             self._awaiting_apply.add(token)
+
+    def _note_progress(self, request: _PendingRequest, now: float, *, rests: bool) -> None:
+        """Count waiting for the applier as progress: a large entry may take long to reach a majority.
+
+        A leader without a majority steps down by itself, which ends the wait.
+        """
+        host, granted = self._host, request.granted
+        awaited = max(request.after, granted.index if granted else 0)
+        waits = host.leader is not None and (rests or host.applied_index < awaited)
+        is_behind = host.applied_index < host.commit_index
+        if (waits or is_behind) and host.has_caught_up and not host.held_up():
+            request.progress_at = now
+            if granted or not request.number:
+                self.turns.on_kept(now)
+
+    def _has_lapsed(self, request: _PendingRequest, now: float) -> bool:
+        # A worker that has stopped asking gets no second, longer chance.
+        is_repeated = bool(request.after) and now < request.answer_by + REPEAT_S
+        return now - request.granted_at >= self.turns.patience_s(now, is_repeated=is_repeated)
 
     def _may_ask(self, request: _PendingRequest) -> bool:
         host = self._host
@@ -300,6 +315,8 @@ class Locks:
         if process := host.held_up():
             return f"the local database's write lock is held by {process}"
         if request.granted is not None or not request.number:
+            if self.turns.is_slow:
+                return f"this machine {self.turns.describe(host.now())}; check its disk"
             return "this machine has not caught up with the cluster, or no majority answers"
         if waiting is None or not waiting.holder or host.now() - request.progress_at > 2 * REPEAT_S:
             return "the leader has not granted the write lock"
@@ -322,7 +339,8 @@ class Locks:
             transaction.rows.append(kept)
         else:
             transaction.lock = kept
-            transaction.heard_at = transaction.applied_at = self._host.now()
+            transaction.heard_at = transaction.applied_at = now = self._host.now()
+            self.turns.on_turn(granted.index, now - request.granted_at, now)
             transaction.silence_s = request.params.silence_ms / 1000
         state = LockState(
             granted=True,
@@ -355,6 +373,8 @@ class Locks:
 
     def on_applied(self) -> None:
         """Advance the requests that were waiting for the local database to show more entries."""
+        if self.turns.awaited:
+            self.turns.on_applied(self._host.applied_index, self._host.now())
         tokens, self._awaiting_apply = self._awaiting_apply, set()
         self._advance_all(sorted(tokens))
 

@@ -335,7 +335,7 @@ class Proposals:
         if self._state.applied_index >= committed:
             return False
         if now >= waiting.notice_at:
-            if self._held_up():
+            if self._held_up() or self._state.problems[Kind.DISK_HANGS]:
                 return False
             waiting.notice_at = now + NOTICE_S
             waiting.on_applying()

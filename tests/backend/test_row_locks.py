@@ -7,9 +7,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django.db import DatabaseError, IntegrityError, transaction
+from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.models import F
 
+from raftdjango.backends.sqlite3 import row_locks
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import transaction_mode
 from tests.backend.block_support import (
@@ -168,6 +169,26 @@ def test_skip_locked_passes_over():
             assert [account.name for account in queue()] == ["bob"]
         with transaction.atomic():
             assert queue().filter(name="ada").first() is None
+
+
+def test_a_worker_whose_jobs_are_always_done_already_takes_the_write_lock(monkeypatch):
+    """As on a slow machine, where others do each job before this one has seen it locked."""
+    for number in range(10):
+        create(f"job {number}")
+    lock = connection.replication.transaction.lock
+    take_rows = lock.take_rows
+
+    def come_too_late(*arguments, **options):
+        if lock.hold is None:
+            elsewhere(lambda: add_one(Account.objects.filter(balance=0).order_by("name")[0]))
+        return take_rows(*arguments, **options)
+
+    monkeypatch.setattr(row_locks, "TRIES_S", 0, raising=False)
+    monkeypatch.setattr(lock, "take_rows", come_too_late)
+    with transaction.atomic():
+        job = queue().first()
+        assert job.name == "job 1"
+        add_one(job)
 
 
 TAKES: dict[str, Callable[[], list[Account]]] = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import ExitStack, contextmanager, suppress
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -16,6 +17,7 @@ from django.test.utils import isolate_apps
 from raftdjango.backends.sqlite3 import history, modes, write_lock
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable, TransactionConflict
 from raftdjango.transaction import atomic_retry, transaction_mode
+from raftdjango.wire.worker_pb2 import LockState
 from tests.backend.block_support import (
     INSERT,
     balance,
@@ -494,6 +496,24 @@ def test_a_waiter_that_gives_up_is_told_who_has_the_lock(monkeypatch):
     with transaction.atomic():
         create("carl")
     assert names() == ["ada", "carl"]
+
+
+def test_a_query_and_a_write_wait_for_the_lock_only_once(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+
+    def wait_a_second(take, *, timeout_s):
+        clock.now += 1
+        return LockState(waiting=True, why="another has it")
+
+    monkeypatch.setattr(write_lock, "time", clock)
+    with mock.patch.object(connection.replication.client, "lock", wait_a_second):
+        for number in (1, 2):
+            with (
+                pytest.raises(ClusterUnavailable, match="another has it"),
+                transaction.atomic(),
+            ):
+                create(f"after {names()}")
+            assert clock.now == number * (write_lock.WAIT_S + 1)
 
 
 def without_node() -> Any:

@@ -10,6 +10,8 @@ it could have another plan, and so find other rows.
 
 from __future__ import annotations
 
+import itertools
+import time
 from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 
 JOBS_MAX = 900
 """So many keys fit among the parameters of one query in every version of SQLite."""
+TRIES_MAX, TRIES_S = 3, 1.0
+"""After so many tries and so much time, a query with `skip_locked` takes the write lock."""
 
 
 class SQLCompiler(compiler.SQLCompiler):
@@ -130,7 +134,8 @@ class SQLCompiler(compiler.SQLCompiler):
 
     def _locked_rows(self, transaction: Transaction, wanted: Wanted, result_type: Any) -> list[Any]:
         """Execute the query until it gives only rows that the transaction has locked."""
-        while True:
+        began = time.monotonic()
+        for tries in itertools.count(1):
             transaction.follow_schema()
             cursor = super().execute_sql(CURSOR)
             if cursor is None:  # Django knows that the result is empty.
@@ -155,6 +160,9 @@ class SQLCompiler(compiler.SQLCompiler):
                 self._narrow(
                     ~self._any_of([row for row in table_rows if not others.isdisjoint(row)])
                 )
+            if wanted is Wanted.SKIP and tries >= TRIES_MAX and time.monotonic() - began > TRIES_S:
+                # On a slow machine each job that it finds is one that another has done since.
+                transaction.take_lock()
         if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX:
             # A queue worker may skip any row, so a job that has arrived since must be no conflict.
             # Its replay therefore asks only for the rows that it has locked.

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import LockedRow
 
 WAIT_S = LIMIT_S + 5
-"""How long a transaction waits in the queue, unless `OPTIONS["timeout"]` is longer."""
+"""How long a transaction waits until it has the lock, unless `OPTIONS["timeout"]` is longer."""
 GRACE_S = 1.0
 """The nodes take the lock away this much later than the worker should have yielded it."""
 QUEUE_TIMEOUT_S_MIN = 0.75
@@ -98,6 +98,8 @@ class WriteLock:
         """The transaction's id at the leader, and the id of its proposal. It is empty at first."""
         self.hold: LockHold | None = None
         self._rows: set[LockedRow] = set()
+        self._waited_s = 0.0
+        """How long the transaction has waited for the write lock in vain, since it last had it."""
 
     def take(self, mode: Mode, *, optional: bool = False) -> bool:
         """Wait for the write lock, and until this machine shows every earlier write.
@@ -121,14 +123,18 @@ class WriteLock:
             holder=f"process {os.getpid()} ({callers.program()})",
             caller=callers.current(),
         )
+        asked_at = time.monotonic() - self._waited_s
+        deadline = asked_at + max(WAIT_S, self.timeout_s)
         try:
-            state = self._wait(take, 0 if optional and alias in _without_node else timeout_s)
+            is_futile = optional and alias in _without_node
+            state = self._wait(take, 0 if is_futile else timeout_s, deadline)
         except ClusterUnavailable:
             _without_node.add(alias)
             if optional:
                 return False
             raise
         _without_node.discard(alias)
+        self._waited_s = 0.0 if state.granted else time.monotonic() - asked_at
         if state.granted:
             tables = frozenset(state.locked_tables)
             self.hold = LockHold(
@@ -145,15 +151,14 @@ class WriteLock:
         why = state.why or "the leader has not granted the write lock"
         raise ClusterUnavailable(f"Nothing was written: {why}.")
 
-    def _wait(self, take: LockRequest, timeout_s: float) -> LockState:
-        """Wait in the leader's queue.
+    def _wait(self, take: LockRequest, timeout_s: float, deadline: float) -> LockState:
+        """Wait in the leader's queue. Ask once even after the deadline, since the lock may be free.
 
         A thread that has to wait first yields the locks of databases further down in `DATABASES`.
         All threads thus wait in the same order, and no two deadlock.
         """
         later = self._later_holders()
         take.wanted = (Wanted.NOWAIT if later else Wanted.WAIT).value
-        deadline = time.monotonic() + max(WAIT_S, self.timeout_s)
         while True:
             state = self._client().lock(take, timeout_s=timeout_s)
             if later and not state.granted:
@@ -222,7 +227,7 @@ class WriteLock:
     def forget(self) -> None:
         """Forget locks that have already ended, with the proposal or with the connection."""
         self._drop_hold()
-        self.token = b""
+        self.token, self._waited_s = b"", 0.0
         self._rows.clear()
 
     def _drop_hold(self) -> None:

@@ -18,12 +18,15 @@ from tests.waiting import wait_until
 from tests.workloads.cluster import WorkloadCluster
 from tests.workloads.damage import damage_log, damage_page, delete_database
 from tests.workloads.long_migration import long_migration
+from tests.workloads.slow_syncs import slow_syncs
 from tests.workloads.stuck_entry import stuck_entry
 
 Fault = Callable[[WorkloadCluster, random.Random], str]
 
 MORE_ENTRIES = 30
 """How many entries make progress."""
+SLOW_S = 15
+"""For how long a disk is slow: long enough for its node to leave service."""
 
 
 def term(cluster: WorkloadCluster, name: str) -> int:
@@ -155,6 +158,21 @@ def isolate_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
     finally:
         cluster.links.heal()
     return f"{name} was cut off and heard of nothing after {alone}"
+
+
+def slow_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """Each sync of one node's log takes long; its clients keep asking, and the others go on."""
+    name, seconds = rng.choice(cluster.names), rng.choice((0.1, 0.5, 2))
+    others = [other for other in cluster.names if other != name]
+    with slow_syncs(cluster.folder / name, seconds):
+        began, before = time.monotonic(), cluster.await_status(name)["log_syncs"]
+        while time.monotonic() - began < SLOW_S:
+            progress(cluster, *others)
+        status = cluster.await_status(name)
+        syncs, took_s = status["log_syncs"] - before, time.monotonic() - began
+    assert syncs <= took_s / seconds + 2, f"{name} synced {syncs} times in {took_s:.0f} s"
+    state = "ready" if status["ready"] else f"not ready: {status['not_ready_reason']}"
+    return f"{name} synced {syncs} times, for {seconds} s each, and was {state}"
 
 
 def kill_all(cluster: WorkloadCluster, rng: random.Random) -> str:
@@ -311,6 +329,7 @@ FAULTS: dict[str, Fault] = {
     "no-majority": no_majority,
     "isolate-leader": isolate_leader,
     "isolate-follower": isolate_follower,
+    "slow-disk": slow_disk,
     "kill-all": kill_all,
     "kill-clients": kill_clients,
     "pause-clients": pause_clients,

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from tests.cluster.growing.settings import *  # noqa: F403
-from tests.cluster.growing.settings import INSTALLED_APPS, MIDDLEWARE
+from tests.cluster.growing.settings import DATABASES, INSTALLED_APPS, MIDDLEWARE
+from tests.workloads import slow_syncs
 
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.workloads"]
 ROOT_URLCONF = "tests.workloads.kinds.own_writes"
 MIDDLEWARE = ["raftdjango.middleware.ReadYourWritesMiddleware", *MIDDLEWARE]
 SCRIPTS = "tests.workloads.client"
+
+slow_syncs.install(Path(DATABASES["default"]["NAME"]).parent)

@@ -51,7 +51,7 @@ class Unmoved:
 NEEDS_PROOF = sorted(
     FAULTS.keys()
     - {"kill-follower", "kill-clients", "pause-clients", "change-schema", "replace-machine"}
-    - {"resync", "restore", "recover", "long-migration"}
+    - {"resync", "restore", "recover", "long-migration", "slow-disk"}
     - {"stuck-entry", "damage-page", "damage-log", "delete-database"}
 )
 """The others are what the harness does and waits for, or are seen in real databases."""

@@ -1,0 +1,36 @@
+"""A disk whose syncs of the log take as long as a file in the machine's folder says."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from raftcore.storage.disk import Disk
+
+FILE = "seconds of a sync"
+
+
+def install(folder: Path) -> None:
+    """Have this process' syncs obey the file. The settings of a machine call this."""
+    sync = Disk.sync
+
+    def slow_sync(disk: Disk, file) -> None:
+        with suppress(FileNotFoundError):
+            time.sleep(float((folder / FILE).read_text()))
+        sync(disk, file)
+
+    Disk.sync = slow_sync
+
+
+@contextmanager
+def slow_syncs(folder: Path, seconds: float) -> Iterator[None]:
+    """Make the disk of the machine with this folder slow."""
+    draft = folder / f"{FILE}.new"
+    draft.write_text(f"{seconds}")
+    draft.replace(folder / FILE)
+    try:
+        yield
+    finally:
+        (folder / FILE).unlink()

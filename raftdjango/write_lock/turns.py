@@ -115,9 +115,9 @@ class Turns:
 
     def on_turn(self, index: int, waited_s: float, now: float) -> None:
         """Note that the grant which names this entry was used or given back after so long."""
-        if self.is_late and not self.rests(now):
+        if not self.rests(now):
             # If only its own transaction has come since its last turn, no other machine writes.
-            if index > self._turn_index + 1:
+            if self.is_late and index > self._turn_index + 1:
                 self._rests_until = now + REST * min(waited_s, TURN_S)
             self._turn_index = index
 

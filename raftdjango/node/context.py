@@ -118,6 +118,11 @@ class Context:
         """Whether no other node has the database."""
         return False
 
+    @property
+    def another_serves(self) -> bool:
+        """Whether another node is ready, or lacks only a leader."""
+        return True
+
     def now(self) -> float:
         """Return the monotonic time in seconds, in which all deadlines are given."""
         return time.monotonic()

@@ -31,6 +31,7 @@ from raftdjango.node.status.clocks import member_clocks
 from raftdjango.node.status.member import RaftStatus
 from raftdjango.node.status.readiness import Readiness
 from raftdjango.node.status.reports import REPORT_S, MemberReports
+from raftdjango.node.status.slowness import Slowness
 from raftdjango.node.tasks import every
 
 if TYPE_CHECKING:
@@ -88,8 +89,10 @@ class Group:
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
         self.activity = ActivityExchange(state, raft.locks, lasting.activity)
         self._readiness = Readiness(state, lasting.first_ready)
-        lost_writes = LostWrites(state, self.comparer)
-        self._reports = MemberReports(state, lasting.machine, lasting.audit_trail, lost_writes)
+        lost_writes, turns = LostWrites(state, self.comparer), raft.locks.turns
+        self._reports = MemberReports(
+            state, lasting.machine, lasting.audit_trail, lost_writes, turns
+        )
         self.replicas = MemberSource(self, self.comparer)
         self.source = self.replicas.source
         self._parts = Parts(
@@ -112,6 +115,7 @@ class Group:
             self.replicas,
             self.activity,
             RaftStatus(state, raft, database),
+            Slowness(state, database, turns),
             self._readiness,
             self._reports,
         )

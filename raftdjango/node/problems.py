@@ -69,7 +69,11 @@ class Kind(Enum):
     CANNOT_FOLLOW = _WRONG, _READ_THE_LOG
     NO_SOURCE = _WAITS, _READ_THE_LOG
     DISK_HANGS = _WAITS, _READ_THE_LOG
-    SLOW_DISK = _WAITS, "Check its disk. If it stays slow: manage.py raftctl replace {node}."
+    SLOW_DISK = (
+        _WAITS,
+        "Check its disk and processor. If it stays slow, stop its raftnode, and run on another "
+        "machine: manage.py raftctl replace {node}.",
+    )
     SQLITE_LOCKED = _WAITS, _READ_THE_LOG
     LEFT_OUT = _OUTSIDE, _READ_THE_LOG
     BEING_ADDED = _OUTSIDE, _READ_THE_LOG

@@ -45,11 +45,13 @@ ELSEWHERE = {
         "archive/test_accidents.py::"
         "test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works",
     ),
+    Kind.SLOW_DISK: "write_lock/test_slow_machines.py::"
+    "test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced",
     Kind.BEING_ADDED: "shards/test_cluster.py::test_the_count_grows",
     Kind.OLD_WORKER: "cluster/test_upgrades.py::test_older_releases_are_refused_and_the_advice_works",
     Kind.CERTIFICATE: "api/test_tls.py::test_a_renewed_certificate_is_used_and_half_a_renewal_is_not",
 }
-"""The tests for the problems that need real processes, sockets or files."""
+"""The tests for the problems that need real processes, sockets, files or transactions."""
 NOT_SHOWN = {
     Kind.LEFT_BEHIND: "it only keeps pages from being served",
     Kind.SUSPECT: "it only keeps copies from being given",

@@ -5,17 +5,22 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
+from raftdjango.node.compat import reason_code
 from raftdjango.node.context import Context
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Handlers, Process
     from raftdjango.node.link.interface import PeerItem
     from raftdjango.node.link.transport import Transport
     from raftdjango.node.raft.opening import OpenedGroup
+
+HEARD_S = 3.0
+"""A member whose last report is older does not count as one that serves."""
 
 
 class GroupState(Context):
@@ -48,6 +53,13 @@ class GroupState(Context):
     @property
     def is_alone(self) -> bool:
         return not self.roster.members.keys() - {self.machine}
+
+    @property
+    def another_serves(self) -> bool:
+        return any(
+            not each.reason or reason_code(each) == Kind.NO_LEADER.name.lower()
+            for each in self.peers.recent(MemberReport, HEARD_S).values()
+        )
 
     @property
     def commit_index(self) -> int:

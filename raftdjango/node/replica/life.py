@@ -24,6 +24,7 @@ from raftdjango.node.replica.source import Source, calls_of_replicas
 from raftdjango.node.replica.tree.choice import Facts
 from raftdjango.node.replica.tree.exchange import TreeExchange
 from raftdjango.node.status.readiness import Readiness, not_ready_reason
+from raftdjango.node.status.slowness import Slowness
 from raftdjango.node.status.summary import of_replica
 from raftdjango.node.tasks import Tasks, every, until
 from raftdjango.wire.replica_pb2 import SourceFacts
@@ -66,6 +67,7 @@ class Replica(LifeCycle):
     async def run(self) -> None:
         self._tasks.start(self._state.depend_on(partial(self.tree.run, self._tasks)))
         self._tasks.start(every(1.0, self.on_change))
+        self._tasks.start(every(1.0, self._relay.measure_lateness))
         await super().run()
 
     async def end(self) -> None:
@@ -91,7 +93,10 @@ class Replica(LifeCycle):
         comparer = ReplicaComparer(state, database, database.watch, self._relay)
         copies = Copies(state, None)
         self.calls = calls_of_replicas(copies, comparer)
-        self._parts = Parts(state, self._follower, database.watch, comparer, copies, database)
+        slowness = Slowness(state, database, self._relay.turns)
+        self._parts = Parts(
+            state, self._follower, database.watch, comparer, copies, database, slowness
+        )
         self._parts.start()
 
     def _await_copy(self, need: NeedsCopy) -> None:

@@ -21,8 +21,9 @@ from raftdjango.node.compat import is_of_old_worker
 from raftdjango.node.raft.proposals.pending import NOTICE_S
 from raftdjango.node.workers.sessions import WAIT_S_MAX, check_hello, refuse_old_worker
 from raftdjango.wire.replica_pb2 import Frame, Relayed
-from raftdjango.wire.worker_pb2 import Answer, LockState, Refusal, Request, Unlock
+from raftdjango.wire.worker_pb2 import Answer, KeepLock, LockState, Refusal, Request, Unlock
 from raftdjango.write_lock.node import LAG_MAX
+from raftdjango.write_lock.turns import Turns
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import Status
 
 LAPSE_S = 0.5
-"""A replica that cannot use a grant of the write lock within this time gives the lock back."""
+"""A replica that cannot use a first grant of the write lock within this time gives it back."""
 HOLDER_S = 1.0
 """A holder of the write lock that has not been heard for this long no longer counts as one."""
 OWN_SESSION = 0
@@ -54,6 +55,7 @@ class Relay:
     """The transaction that has the write lock through this replica, and when it was last heard."""
     lock_after: int = 0
     """No request for the write lock is passed on before this entry is applied."""
+    turns: Turns = field(default_factory=lambda: Turns(LAPSE_S))
     _numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
 
     @property
@@ -70,6 +72,12 @@ class Relay:
     def held_up(self) -> str:
         """Name the process that keeps the applier waiting, or return ""."""
         return self.state.local.held_up() if self.state.local else ""
+
+    def measure_lateness(self) -> None:
+        """Compare the database with the source's, which has applied all that it has sent."""
+        state = self.state
+        if state.local is not None:
+            self.turns.compare(state.local.received.index, state.applied_index, state.now())
 
     def open_session(self, connection: Answering, *, is_greeted: bool = False) -> RelaySession:
         """Return the session for a new connection."""
@@ -88,6 +96,10 @@ class Relay:
         request.sequence = next(self._numbers)
         self.send(OWN_SESSION, request.SerializeToString())
 
+    def give_back(self, token: bytes) -> None:
+        """Have the source end a transaction's write lock, or its request for that."""
+        self.send_own(Request(unlock=Unlock(proposal_id=token, keep_rows=True)))
+
     def on_relayed(self, relayed: Relayed) -> None:
         """Handle an answer from the source, or the end of a session there."""
         if (session := self.sessions.get(relayed.session)) is None:
@@ -99,6 +111,7 @@ class Relay:
 
     def on_applied(self) -> None:
         """Pass on the answers whose entries the database shows now."""
+        self.turns.on_applied(self.state.applied_index, self.state.now())
         for session in list(self.holding):
             session.release()
 
@@ -120,6 +133,7 @@ class _Open:
     answer: Answer | None = None
     """The answer that is held back, until the database shows `index`."""
     index: int = 0
+    granted_at: float = 0.0
     timer: asyncio.TimerHandle | None = None
 
 
@@ -138,6 +152,10 @@ class RelaySession:
         self.connection = connection
         self._is_greeted = self._is_of_replica = is_greeted
         self._has_relayed = self._may_be_old = False
+        self._is_queued = False
+        """Whether the source has the worker's request for the write lock in the queue."""
+        self._lapsed = b""
+        """The last transaction whose grant was given back."""
         self.open: dict[int, _Open] = {}
         """The open requests by their sequence numbers."""
 
@@ -208,9 +226,12 @@ class RelaySession:
         pending = self.open[request.sequence] = _Open(request, deadline)
         if body == "lock" and not request.lock.rows:
             needed = max(relay.lock_after, state.commit_index - LAG_MAX)
-            if state.applied_index < needed:
+            if state.applied_index < needed or relay.turns.rests(state.now()):
                 # All other writers would wait for this machine. The worker asks again.
-                self._hold(pending, Answer(lock_state=LockState(waiting=True, why=LAGS)), needed)
+                if self._is_queued:
+                    self._is_queued = False
+                    relay.give_back(request.lock.proposal_id)
+                self._hold(pending, self._keep_waiting(), needed)
                 return
             if not self._is_of_replica:
                 request.lock.holder += f" of replica {state.machine}"
@@ -235,6 +256,7 @@ class RelaySession:
         if answer.HasField("applying"):
             self._send(request, answer)
             return
+        self._is_queued, pending.granted_at = lock.waiting, self._state.now()
         if request.HasField("keep_lock") and lock.granted:
             relay.holder = request.keep_lock.proposal_id, time.monotonic()
             # A holder that has written blocks this machine's applier, and so all fresh reads.
@@ -255,8 +277,22 @@ class RelaySession:
     def _hold(self, pending: _Open, answer: Answer, index: int) -> None:
         pending.answer, pending.index = answer, index
         self._relay.holding.add(self)
-        delay_s = LAPSE_S if _grants_write_lock(pending.request, answer) else NOTICE_S
+        delay_s = NOTICE_S
+        if _grants_write_lock(pending.request, answer):
+            delay_s = min(delay_s, self._patience_left_s(pending))
         pending.timer = asyncio.get_running_loop().call_later(delay_s, self._on_late, pending)
+
+    def _patience_left_s(self, pending: _Open) -> float:
+        """Return for how much longer a grant of the write lock may be held back."""
+        now, is_repeated = self._state.now(), pending.request.lock.proposal_id == self._lapsed
+        return pending.granted_at + self._relay.turns.patience_s(now, is_repeated=is_repeated) - now
+
+    def _keep_waiting(self) -> Answer:
+        """Return the answer to a worker whose turn has to wait for this replica."""
+        turns, now = self._relay.turns, self._state.now()
+        turns.on_kept(now)
+        why = f"this replica {turns.describe(now)}; check its disk" if turns.is_slow else LAGS
+        return Answer(lock_state=LockState(waiting=True, why=why))
 
     def release(self) -> None:
         """Send the held answers whose entries the database shows now."""
@@ -268,11 +304,18 @@ class RelaySession:
         """Go on holding an answer, or answer otherwise, because its entry is slow to come."""
         request, answer, relay = pending.request, pending.answer, self._relay
         assert answer is not None
-        if _grants_write_lock(request, answer):
-            relay.lock_after = max(relay.lock_after, pending.index)
-            unlock = Unlock(proposal_id=request.lock.proposal_id, keep_rows=True)
-            relay.send_own(Request(unlock=unlock))
-            self._finish(pending, Answer(lock_state=LockState(waiting=True, why=LAGS)))
+        token, now = request.lock.proposal_id, self._state.now()
+        if _grants_write_lock(request, answer) and self._patience_left_s(pending) > 0:
+            # Neither the source nor the worker would bear the silence.
+            relay.send_own(Request(keep_lock=KeepLock(proposal_id=token)))
+            self._send(request, Answer(applying={}))
+            relay.turns.on_kept(now)
+            self._hold(pending, answer, pending.index)
+        elif _grants_write_lock(request, answer):
+            relay.lock_after, self._lapsed = max(relay.lock_after, pending.index), token
+            relay.give_back(token)
+            relay.turns.on_turn(pending.index, now - pending.granted_at, now)
+            self._finish(pending, self._keep_waiting())
         elif answer.lock_state.waiting:
             self._finish(pending, answer)
         elif request.propose.patient and not relay.held_up():
@@ -297,7 +340,9 @@ class RelaySession:
         if not self.open:
             self._relay.holding.discard(self)
         if _grants_write_lock(pending.request, answer):
-            self._relay.holder = pending.request.lock.proposal_id, time.monotonic()
+            now = self._state.now()
+            self._relay.holder = pending.request.lock.proposal_id, now
+            self._relay.turns.on_turn(answer.lock_state.index, now - pending.granted_at, now)
         self._send(pending.request, answer)
 
     def _send(self, request: Request, answer: Answer) -> None:

@@ -40,7 +40,8 @@ def may_serve_reads(context: Context) -> bool:
         return False
     # The core loses its leader a moment before the context hears of it.
     is_leaderless = context.leaderless_since is not None or problems[Kind.NO_LEADER]
-    is_shared = is_leaderless or problems.blocking(Blocks.APPLYING)
+    all_hang = problems[Kind.DISK_HANGS] and not context.another_serves
+    is_shared = is_leaderless or all_hang or problems.blocking(Blocks.APPLYING)
     return bool(is_shared) or not problems.blocking(Blocks.READINESS)
 
 

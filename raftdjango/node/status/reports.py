@@ -18,7 +18,7 @@ from raftdjango.node.status.audit_trail.files import storable, wall_time
 from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, Lateness, condition_of
 from raftdjango.node.status.readiness import why_not_ready
-from raftdjango.node.status.summary import summarize
+from raftdjango.node.status.summary import SERVING, summarize
 from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.status import MemberState
 
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineFacts
     from raftdjango.wire.status import MemberStatus, Status
+    from raftdjango.write_lock.turns import Turns
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -54,9 +55,10 @@ class MemberReports(Part):
         machine: MachineFacts,
         audit_trail: AuditTrailKeeper,
         lost_writes: LostWrites,
+        turns: Turns,
     ) -> None:
         self._state, self._peers = state, state.peers
-        self._machine, self._lost_writes = machine, lost_writes
+        self._machine, self._lost_writes, self._turns = machine, lost_writes, turns
         self._audit_trail = audit_trail
         self._silent_s = silence_s(state.settings.election_timeout_ms / 1000)
         self._lateness = Lateness()
@@ -109,6 +111,8 @@ class MemberReports(Part):
         self._committed = 0 if peer.differs_at else max(self._committed, report.commit_index)
         peer.versions, peer.heard_at, peer.gone_at = versions, now, None
         peer.lag = max(0, self._commit_index - report.applied_index)
+        if report.state in SERVING and not peer.differs_at:
+            self._turns.compare(report.applied_index, self._state.applied_index, now)
         # After a reboot, an echo may be of the clock that this machine had before.
         if report.HasField("echo_s") and self._began <= report.echo_s <= now:
             peer.round_trip_s = now - report.echo_s

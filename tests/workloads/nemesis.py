@@ -19,6 +19,7 @@ from tests.workloads.cluster import WorkloadCluster
 from tests.workloads.damage import damage_log, damage_page, delete_database
 from tests.workloads.long_migration import long_migration
 from tests.workloads.slow_syncs import slow_syncs
+from tests.workloads.snapshots import copy_disk, put_disk_back
 from tests.workloads.stuck_entry import stuck_entry
 
 Fault = Callable[[WorkloadCluster, random.Random], str]
@@ -340,6 +341,8 @@ FAULTS: dict[str, Fault] = {
     "damage-log": damage_log,
     "damage-page": damage_page,
     "delete-database": delete_database,
+    "copy-disk": copy_disk,
+    "put-disk-back": put_disk_back,
     "resync": resync,
     "restore": restore,
     "recover": recover,

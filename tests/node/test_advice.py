@@ -25,13 +25,15 @@ from raftdjango.node.raft import log_writer
 from raftdjango.ops.resync import resync
 from tests.node import test_stuck_entries as stuck
 from tests.node.members import change, expect, transfer, wipe
-from tests.node.nodes import GROUP, NODE_TIMEOUT_S, write
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, make_table, write
+from tests.node.notes import await_reason
 from tests.node.replicas import not_applying
 from tests.node.test_bootstrap import run_alone, set_nodes
 from tests.node.test_copied_disks import copy_of
 from tests.node.test_lost_writes import lose_writes
 from tests.simulated_nodes import files
 from tests.simulated_nodes.clockwork import Event
+from tests.simulated_nodes.cluster import Cluster
 from tests.simulated_nodes.commands import run_command
 from tests.waiting import wait_until, wait_while
 
@@ -346,6 +348,24 @@ def test_the_advice_ends_in_a_healthy_cluster(failing, cluster, monkeypatch, kin
 
     wait_while(why_not_healthy, "health")
     cluster.assert_equal()
+
+
+def test_the_only_node_names_a_backup_if_the_log_cannot_make_its_database_anew():
+    with Cluster(1) as cluster:
+        make_table(cluster.form().client("n1"))
+        cluster.kill()
+        with mock.patch.object(UploadedFiles, "find", files.found):
+            change(cluster.start(), "n1", Restore(b" ".ljust(files.DIGEST_BYTES)))
+            cluster.kill()
+        cluster.lose_database("n1")
+        await_reason(cluster.start(), "n1", "manage.py raftctl adopt FILE")
+        cluster.pass_time(10)
+        assert not cluster.status("n1")["may_serve_reads"]
+        assert "reject" not in f"{cluster.status('n1')['health']}"
+
+        cluster.stop("n1")
+        cluster.lose_disk("n1")
+        cluster.start().await_ready("n1")
 
 
 def test_the_graver_problem_comes_first(cluster):

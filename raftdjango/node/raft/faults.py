@@ -45,6 +45,13 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
         logger.warning("Group %s: %s It takes another's copy.", state.name, error)
         state.problems[Kind.LACKS_RESTORED_FILE] = f"stopped applying: {fault}"
         state.take_copy("the cluster's database was restored", error.index)
+    elif isinstance(error, FileMissing):
+        # The database was lost, and the log does not have the file that was restored or adopted.
+        state.problems[Kind.DAMAGED] = (
+            f"its database cannot be made anew from the log, since entry {error.index} restores a "
+            f"file that is gone. Stop the raftnode, move {state.database} and {state.folder} away, "
+            "start it again, and bring a backup in: manage.py raftctl adopt FILE"
+        )
     else:
         logger.critical(
             "Group %s: node %s has stopped applying at index %d: %s Mend the cause and restart "

@@ -194,7 +194,8 @@ class Rejection(Part):
     def _describe_stuck_entry(self) -> str:
         index = self._stuck_index
         reports = self._recent_reports(index).values() if index else ()
-        if not index or any(each.progress == StuckEntry.APPLIED for each in reports):
+        is_passed = any(each.progress == StuckEntry.APPLIED for each in reports)
+        if not index or is_passed or self._state.problems[Kind.DAMAGED]:
             return ""
         return f"No member has applied entry {index} yet, and later writes wait for it."
 

@@ -26,7 +26,7 @@ from raftdjango.node.members.healing import TAKES_A_COPY
 from raftdjango.node.members.successor import Successor, survey
 from raftdjango.node.process import Node
 from raftdjango.node.raft.faults import describe_full_disk, wait_for_space
-from raftdjango.node.raft.history import forget_history
+from raftdjango.node.raft.history import save_history
 from raftdjango.node.raft.leadership_transfer import balance_leaders
 from raftdjango.node.raft.marks import read_marks
 from raftdjango.node.raft.opening import open_group
@@ -120,6 +120,7 @@ class Member(LifeCycle):
         self._successor: Successor | None = None
         self._meta: SnapshotMeta | None = None
         """The index, term and membership of the downloaded copy, until that is installed."""
+        self._terms = b""
 
     @property
     def served(self) -> Group | None:
@@ -220,7 +221,7 @@ class Member(LifeCycle):
                 context.database,
                 index_min,
             )
-        self._meta = await fetcher.fetch(index_min)
+        self._meta, self._terms = await fetcher.fetch(index_min), fetcher.history
         return True
 
     async def _close(self) -> None:
@@ -233,7 +234,7 @@ class Member(LifeCycle):
     def _install(self) -> None:
         context, lasting, kept_log = self.context, self._lasting, None
         assert self._meta is not None
-        forget_history(context.folder)
+        save_history(context.folder, self._terms)
         if (successor := self._successor) is not None:
             self._successor, kept_log = None, successor.take_over()
         if not continue_log(context, self._meta, self._shown_index):

@@ -69,6 +69,13 @@ def test_two_new_machines_wait_for_the_one_that_has_the_site(tmp_path):
         assert cluster.worker("n3").call("items") == {"first": 0}
 
 
+def test_a_first_member_with_join_keeps_no_cluster_from_forming(bare_cluster):
+    bare_cluster.start("n3", options=["--join"])
+    bare_cluster.await_status("n3")
+    bare_cluster.start("n1", "n2")
+    bare_cluster.assert_equal()
+
+
 def test_writes_that_only_one_machine_has_come_back(bare_cluster, tmp_path):
     (cluster := bare_cluster).start_and_migrate()
     cluster.worker("n1").call("create_item", "before")

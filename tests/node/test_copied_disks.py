@@ -165,6 +165,37 @@ def test_staging_that_began_out_of_reach_never_calls_production(cluster):
     notes.assert_everywhere()
 
 
+@pytest.mark.parametrize("lists_n3", [False, True])
+def test_a_machine_that_joins_such_a_staging_site_learns_no_address_of_production(
+    cluster, lists_n3
+):
+    nodes = STAGING if lists_n3 else {name: STAGING[name] for name in ("n1", "n2")}
+    copies = [copy_of(cluster, name, nodes) for name in ("n1", "n2")]
+    cluster.network.cut |= {(copy, name) for copy in copies for name in MEMBERS}
+    cluster.start(*copies).leader(*copies)
+    cluster.network.mend()
+    cluster.add("staging-n4", node_id="n4", nodes=nodes | {"n4": "http://staging-n4"}, joins=True)
+    cluster.start("staging-n4").await_ready("staging-n4")
+    cluster.pass_time(10)
+    assert "http://n3" not in [row["address"] for row in cluster.status("staging-n4")["members"]]
+    cluster.assert_equal(*MEMBERS)
+    assert addresses(cluster) == {name: f"http://{name}" for name in MEMBERS}
+
+
+@pytest.mark.parametrize("change", ["NODES lists only itself", "TLS"])
+def test_a_member_that_has_rebooted_is_no_copy(cluster, change):
+    cluster.stop("n1")
+    cluster["n1"].put_image(cluster["n1"].take_image())
+    (cluster.data_dir("n1") / "whereabouts.json").unlink()  # Release 0.3 wrote none.
+    if change == "TLS":
+        nodes = {name: f"https://{name}" for name in MEMBERS}
+        cluster.network.machines[nodes["n1"]] = cluster["n1"]
+    else:
+        nodes = {"n1": "http://n1"}
+    cluster["n1"].settings = replace(cluster.settings("n1"), nodes=nodes)
+    cluster.start("n1").assert_equal()
+
+
 @pytest.mark.parametrize("are_aliases", [False, True], ids=["other addresses", "other names"])
 def test_all_machines_move_at_once_to_other_disks(cluster, are_aliases):
     notes = Notes(cluster, "n1")

@@ -10,11 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
+from raftdjango.entries import HandOver
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.raft.history import extend, first_difference
-from raftdjango.wire.peer_pb2 import History
-from tests.node.members import ask, await_voters, transfer
+from raftdjango.wire.peer_pb2 import History, MemberReport
+from tests.node.members import ask, await_voters, change, transfer
 from tests.node.nodes import run_sql
 from tests.node.notes import ENOUGH, Notes, await_compaction, await_reason
 from tests.waiting import wait_until
@@ -89,6 +90,29 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
 
 def await_advice_ends(cluster):
     wait_until(lambda: not any(first_problem(cluster, name) for name in cluster.names), "health")
+
+
+def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_compared(
+    cluster, small_logs
+):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    Notes(cluster, "n2").write(4 * ENOUGH)
+    await_compaction(cluster, "n2", "n3", beyond=30)
+    ask(cluster, "n3", Resync(), through="n2")
+    wait_until(lambda: (s := cluster.status("n3")).get("from_copy") and s["ready"], "the copy")
+    change(cluster, "n2", HandOver("n3"))
+    wait_until(lambda: cluster.leader() == "n3", "n3 to lead")
+
+    def is_lost(sender, to, item):
+        is_verdict = isinstance(item, MemberReport) and "n1" in {sender, to}
+        return is_verdict and cluster.now < until
+
+    until = cluster.now + 10
+    cluster.network.lose(is_lost)
+    cluster.start("n1").pass_time(20)
+    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    assert cluster.rows("n1") == LOST
 
 
 def test_a_member_that_only_stalled_finds_it_out(cluster):

@@ -52,6 +52,8 @@ HEALING = "healing"
 """The code with which a peer says that its database is closed, so that it cannot sign."""
 REFUSAL_S = 10.0
 """A refusal counts until calls have failed otherwise for so long: its cure is a restart."""
+WITHOUT_CLUSTER = UNKNOWN_GROUP, "starting"
+"""The codes of a raftnode that has no cluster of this database. The second has `--join`."""
 PROCESS_HEADER = "Raftnode-Process"
 """The header of `health/live` with the random id of the process that answers."""
 BAD_GATEWAY = (502, 503, 504)
@@ -211,8 +213,8 @@ class SignedRequest:
         if header is None:
             # Anyone could have sent an unsigned response, so it is only good for the log, and for waiting.
             failure = _unsigned_refusal(status, content)
-            is_of_raftnode = _json(content).keys() >= {"code", "leader"}
-            failure.is_refusal = is_of_raftnode and failure.code != UNKNOWN_GROUP
+            fields = _json(content)
+            failure.is_refusal = "leader" in fields and fields.get("code") not in WITHOUT_CLUSTER
             raise failure
         peer = self._peer
         envelope = self._signer.verify_response(

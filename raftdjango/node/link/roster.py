@@ -133,7 +133,7 @@ class Roster:
 
         `left` has the addresses that must not be called: see `whereabouts.py`.
         """
-        self.group, self._left = group, left
+        self.group, self.left = group, left
         self.nodes = sorted_nodes(nodes)
         self.rows = {name: MemberRow(name, url) for name, url in self.nodes}
         """The rows of the table of members by member id. Before the bootstrap, those of `NODES`."""
@@ -244,7 +244,7 @@ class Roster:
         """Return a member's URLs: the one in the table of members, then the one in `NODES`."""
         stored = self.members[name].url
         urls = dict.fromkeys([stored, dict(self.nodes).get(name, stored)])
-        return tuple(url for url in urls if url not in self._left)
+        return tuple(url for url in urls if url not in self.left)
 
     # -- what the leader proposes --------------------------------------------------------------
 

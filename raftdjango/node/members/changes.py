@@ -201,6 +201,8 @@ class MembershipChanges(Part):
             )
         if why := self._why_level_is_too_low(level):
             return why
+        if state.at_left_addresses():
+            return "the cluster has moved, and has yet to note its new addresses"
         status = self._core.status(monotonic_ms())
         if joining in status.removed:
             return (

@@ -16,6 +16,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
+from urllib.parse import urlsplit
 
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.data_dir import Identity, open_identity
@@ -59,8 +60,9 @@ async def refuse_copy(settings: Settings, databases: Mapping[str, Path]) -> None
         identity, rows = _as_member(settings, group, database)
         if identity is not None:
             caller, known = Caller.of_machine(settings, group, identity), _addresses(rows, last)
-            await _ask_for_original(caller, known.pop(settings.node_id, [settings.url]))
-            if known and not any(nodes.get(name) in urls for name, urls in known.items()):
+            await _ask_for_original(caller, known.get(settings.node_id, [settings.url]))
+            if _has_only_new_addresses(settings.node_id, nodes, known):
+                known.pop(settings.node_id, None)
                 left = await _leave(caller, known, is_in_place=now.place == last.place)
                 now = replace(now, left=sorted({*last.left, *left}))
             break
@@ -124,6 +126,17 @@ def _addresses(rows: Sequence[MemberRow], last: Whereabouts) -> dict[str, list[s
         if not rows or name in known:
             known[name] = [*dict.fromkeys([*known.get(name, ()), url])]
     return known
+
+
+def _has_only_new_addresses(me: str, nodes: dict[str, str], known: dict[str, list[str]]) -> bool:
+    """Return whether `NODES` has none of the other members' addresses, and is not just outdated."""
+
+    def is_as_known(name: str) -> bool:
+        # Turning TLS on moves no machine.
+        return urlsplit(nodes[name]).netloc in {urlsplit(url).netloc for url in known[name]}
+
+    listed = nodes.keys() & known.keys()
+    return bool(known.keys() - {me}) and not any(map(is_as_known, listed - {me} or listed))
 
 
 async def _ask_for_original(caller: Caller, urls: Sequence[str]) -> None:

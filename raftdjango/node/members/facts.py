@@ -12,7 +12,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
-from raftdjango.entries import LEVEL, MEMBERS_LEVEL, ChangeMember, RaiseLevel
+from raftdjango.entries import LEVEL, MEMBERS_LEVEL, ChangeMember, RaiseLevel, member_name
 from raftdjango.node.context import Part
 from raftdjango.node.raft.leader_facts import facts_of, leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
+NOWHERE = "http://unknown.invalid"
+"""The address of a member that has yet to tell its new one. RFC 6761 reserves the name."""
 FACTS_S = 1.0
 LEVEL_VALID_S = 3.0
 """How long a member's level counts. It expires because the member may be downgraded."""
@@ -52,6 +54,7 @@ class Facts(Part):
             facts.held = self._raft.compaction.lead(status, state.role_age_ms)
             self._raft.loop.retry_lacking()  # Those members may have a copy by now.
             self._raise_level(status)
+            self._forget_left_addresses()
         me, url = state.roster.rows.get(state.node_id), state.settings.url.rstrip("/")
         if me is not None and me.url != url and state.level >= MEMBERS_LEVEL:
             facts.url = url
@@ -73,6 +76,13 @@ class Facts(Part):
                 state.take_copy("it lacks entries that the leader has no more", member.copy_from)
         if facts.url and (known := state.roster.rows.get(sender)) and known.url != facts.url:
             self._raft.proposals.submit_own(ChangeMember(sender, facts.url))
+
+    def _forget_left_addresses(self) -> None:
+        """Take addresses that may be another site's out of the table, which new machines trust."""
+        state = self._state
+        for row in state.at_left_addresses() if state.level >= MEMBERS_LEVEL else ():
+            url = dict(state.roster.nodes).get(member_name(row.node_id), NOWHERE)
+            self._raft.proposals.submit_own(ChangeMember(row.node_id, url))
 
     def _has_compared(self, leader: str) -> bool:
         """Return whether the leader has found that a copy would take no writes from this node."""

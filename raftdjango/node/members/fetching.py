@@ -77,6 +77,8 @@ class Fetcher:
         for row in members:
             self._urls.setdefault(member_name(row.node_id), []).append(row.url)
         self._urls.pop(context.machine, None)
+        self.history = b""
+        """The encoded terms of the entries in the copy that was fetched last."""
         self._refusals: dict[str, str] = {}
         self._logged: dict[tuple[str, str], str] = {}
 
@@ -183,6 +185,7 @@ class Fetcher:
         self._on_consent()
         meta, began = decode_snapshot_meta(head.meta), time.monotonic()
         await download(context, member, head)
+        self.history = head.history.SerializeToString()
         logger.info(
             "Took a copy of the database from %s, as of index %d: %d MiB in %.1f s",
             name,

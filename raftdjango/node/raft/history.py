@@ -60,13 +60,8 @@ def extend(history: History, entries: Sequence[Entry]) -> None:
 
 
 def save_history(group_dir: Path, encoded: bytes) -> None:
-    """Keep the terms, before the entries are compacted that show them. This blocks."""
+    """Keep the terms, before a compaction or a copy takes the entries away. This blocks."""
     write_atomically(group_dir / FILE, encoded)
-
-
-def forget_history(group_dir: Path) -> None:
-    """Remove the saved terms, because another node's copy is about to replace the database."""
-    (group_dir / FILE).unlink(missing_ok=True)
 
 
 def first_difference(one: History, other: History) -> int:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from raftdjango.node.link.interface import PeerItem
     from raftdjango.node.link.transport import Transport
     from raftdjango.node.raft.opening import OpenedGroup
+    from raftdjango.system_tables.members import MemberRow
 
 HEARD_S = 3.0
 """A member whose last report is older does not count as one that serves."""
@@ -76,6 +77,14 @@ class GroupState(Context):
         """Whether the cluster has been without a leader for so long that writes need not wait."""
         since = self.leaderless_since
         return since is not None and bool(self.cluster_id) and self.now() - since >= self.outage_s
+
+    def at_left_addresses(self) -> list[MemberRow]:
+        """Return the silent members that the table has at an address which the cluster has left."""
+        return [
+            row
+            for name, row in self.roster.members.items()
+            if row.url in self.roster.left and not self.transport.is_admitted(name)
+        ]
 
     def cluster_time_ms(self) -> int:
         """Estimate the present cluster time."""

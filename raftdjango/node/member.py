@@ -23,6 +23,7 @@ from raftdjango.node.link.lanes import ConnectionTurns
 from raftdjango.node.members.copied_disks import refuse_copy
 from raftdjango.node.members.fetching import Fetcher, continue_log
 from raftdjango.node.members.healing import TAKES_A_COPY
+from raftdjango.node.members.lost_writes import keep_if_lost
 from raftdjango.node.members.successor import Successor, survey
 from raftdjango.node.process import Node
 from raftdjango.node.raft.faults import describe_full_disk, wait_for_space
@@ -234,6 +235,8 @@ class Member(LifeCycle):
     def _install(self) -> None:
         context, lasting, kept_log = self.context, self._lasting, None
         assert self._meta is not None
+        # A damaged file is kept in any case, and may be impossible to copy.
+        lost = None if context.damage else keep_if_lost(context.database, self._terms)
         save_history(context.folder, self._terms)
         if (successor := self._successor) is not None:
             self._successor, kept_log = None, successor.take_over()
@@ -248,6 +251,12 @@ class Member(LifeCycle):
             lasting.healed = self._history.on_healed(
                 damage or "its database is damaged", kept_log, kept
             )
+        if lost is not None:
+            lasting.healed = (
+                f"had writes that the cluster has lost. They are in {lost}: bring the missing "
+                f"rows back with manage.py raftctl restore {lost} --missing-rows TABLE"
+            )
+            logger.critical("Group %s: %s has %s.", context.name, context.machine, lasting.healed)
         lasting.is_from_copy = not isinstance(context.need, MustJoin)
         self._meta, self._join, self._index_min = None, None, 0
 

@@ -17,7 +17,7 @@ from raftdjango.node.raft.history import extend, first_difference
 from raftdjango.wire.peer_pb2 import History, MemberReport
 from tests.node.members import ask, await_voters, change, transfer
 from tests.node.nodes import run_sql
-from tests.node.notes import ENOUGH, Notes, await_compaction, await_reason
+from tests.node.notes import ENOUGH, Notes, await_compaction, await_reason, log_folder
 from tests.waiting import wait_until
 
 LOST = [(key, "lost") for key in range(1001, 1011)]
@@ -115,6 +115,21 @@ def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_com
     assert cluster.rows("n1") == LOST
 
 
+def test_a_member_that_heals_its_log_keeps_them(cluster):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    notes = Notes(cluster, "n2")
+    notes.write(15)
+    for path in log_folder(cluster, "n1").glob("*.wal"):
+        path.unlink()
+    healed = cluster.start("n1").await_ready("n1")["healed"]
+    notes.assert_everywhere()
+    (kept,) = cluster["n1"].folder.glob("db.sqlite3.lost-writes-*")
+    assert f"writes that the cluster has lost. They are in {kept}" in healed
+    with closing(sqlite3.connect(kept)) as connection:
+        assert connection.execute("SELECT id, text FROM note").fetchall() == LOST
+
+
 def test_a_member_that_only_stalled_finds_it_out(cluster):
     lose_writes(cluster)
     Notes(cluster, "n2").write(3)
@@ -144,6 +159,7 @@ def test_a_snapshot_that_loses_nothing_raises_no_alarm(cluster):
     cluster.start("n2")
     notes.assert_everywhere()
     await_advice_ends(cluster)
+    assert not list(cluster["n2"].folder.glob("*lost-writes*"))
     assert not any("different entries" in cluster.log_of(name) for name in cluster.names)
 
 

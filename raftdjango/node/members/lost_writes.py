@@ -18,11 +18,12 @@ from raftdjango.entries import MemberRole, member_name
 from raftdjango.files.durable import replacing
 from raftdjango.node.context import Part
 from raftdjango.node.link.calls import Declined, Resync
+from raftdjango.node.members.successor import survey
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.history import first_difference
 from raftdjango.node.raft.marks import note_lost_entries
 from raftdjango.node.tasks import offload
-from raftdjango.wire.peer_pb2 import MemberReport
+from raftdjango.wire.peer_pb2 import History, MemberReport
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from raftdjango.node.context import Handlers
     from raftdjango.node.members.majority import MemberComparer
     from raftdjango.node.raft.state import GroupState
+    from raftdjango.system_tables.schema import AppliedState
     from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
@@ -125,8 +127,7 @@ class LostWrites(Part):
     async def _save_and_resync(self) -> None:
         """Keep a copy of the database, and then join as a new member: the log is wrong too."""
         state = self._state
-        name = f"{state.database.name}.lost-writes-{state.term}-{state.applied_index}"
-        kept = state.database.with_name(name)
+        kept = _place_for(state.database, state.opened.applier.state)
         try:
             await offload(_save, state.database, kept)
             note_lost_entries(state.folder)
@@ -138,6 +139,26 @@ class LostWrites(Part):
                 "Group %s: the database with the lost writes is in %s.", state.name, kept
             )
             state.reopen()
+
+
+def keep_if_lost(database: Path, terms: bytes) -> Path | None:
+    """Save a database whose last entry is not among the `terms` of the copy that will replace it.
+
+    A node that heals has no group, so no report has told it. This blocks.
+    """
+    applied, _ = survey(database)
+    mine = History(last_index=applied.applied_index)
+    mine.terms.add(index=applied.applied_index, term=applied.applied_term)
+    if not first_difference(mine, History.FromString(terms)):
+        return None
+    if not (kept := _place_for(database, applied)).exists():
+        _save(database, kept)
+    return kept
+
+
+def _place_for(database: Path, applied: AppliedState) -> Path:
+    end = f"lost-writes-{applied.applied_term}-{applied.applied_index}"
+    return database.with_name(f"{database.name}.{end}")
 
 
 def _save(database: Path, kept: Path) -> None:

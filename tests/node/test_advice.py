@@ -273,6 +273,7 @@ def the_majority_is_down(cluster, patch):
 @case(Kind.NOT_FORMED, Kind.PEER_FAULT)
 def the_first_machines_have_different_nodes(cluster, patch):
     wipe(cluster, *cluster.names)
+    cluster.pass_time(1)  # A message that is still on its way would tell of the former cluster.
     set_nodes(cluster, "n3", cluster.urls | {"n4": "http://n4"})
     cluster.start()
     yield "n2", "Make them equal on every node"

@@ -107,3 +107,10 @@ def test_writes_that_only_one_machine_has_come_back(bare_cluster, tmp_path):
     cluster.assert_equal()
     assert sorted(cluster.worker("n3").call("items")) == sorted(["before", *lost])
     wait_until(lambda: summary(cluster, "n1").startswith("Healthy"), "a healthy cluster")
+
+    # The file that the resync has kept serves as well as the backup, as the status of n1 says.
+    cluster.worker("n1").call("delete_item", lost[0])
+    (kept,) = (cluster.folder / "n1").glob("db.sqlite3.lost-writes-*[0-9]")
+    cluster.raftctl("n1", "restore", str(kept), "--missing-rows", "project.Item", "--yes")
+    cluster.assert_equal()
+    assert lost[0] in cluster.worker("n3").call("items")

@@ -3,6 +3,10 @@
 A pre-vote asks whether the node could win an election, and changes nothing on either side. So a
 node that was cut off returns without disturbing the others. Each voter counts once; this node's
 own vote counts when it is on its own disk.
+
+An election takes two syncs, the candidate's and then a voter's, which may be longer than any
+timeout. So a node starts and supports no further election while it writes its term or vote, and a
+candidate's votes still count during its next pre-vote.
 """
 
 from __future__ import annotations
@@ -43,6 +47,9 @@ def on_timer(node: Node) -> None:
     """
     now_ms = node.now_ms
     if node.election_due_ms is not None and now_ms >= node.election_due_ms:
+        if not node.state_durable:
+            node.reset_election_timer()
+            return
         late_ms = now_ms - node.election_due_ms
         if late_ms >= node.config.heartbeat_ms and node.other_voters and not node.postponed:
             # This node itself was suspended, and heartbeats may be unread. Draw another timeout,
@@ -102,7 +109,7 @@ def pre_campaign(node: Node) -> None:
         return
     node.role = Role.PRE_CANDIDATE
     node.leader = None
-    node.votes = {node.node_id: True}
+    node.pre_votes = {node.node_id: True}
     node.transfer_election = False
     _ask(node)
     _count_pre_votes(node)
@@ -124,8 +131,19 @@ def campaign(node: Node, *, transfer: bool = False) -> None:
 
 
 def on_state_durable(node: Node) -> None:
-    """Count a candidate's vote for itself, if its term and vote have become durable."""
-    if node.role is Role.CANDIDATE and node.state_durable:
+    """If term and vote have become durable, count a candidate's vote for itself.
+
+    After a slow write the election timeout begins anew, since only now do the others hear of it.
+    """
+    if node.state_changed_ms is None or not node.state_durable:
+        return
+    took_ms, node.state_changed_ms = node.now_ms - node.state_changed_ms, None
+    if took_ms >= node.config.heartbeat_ms and node.leader is None:
+        node.reset_election_timer()
+        if node.role is Role.CANDIDATE and node.election_due_ms is not None:
+            # The voters' disks may be as slow. Two candidates would else help each other too early.
+            node.election_due_ms += min(took_ms, node.config.write_stall_ms)
+    if node.role is Role.CANDIDATE:
         node.votes[node.node_id] = True
         _count_votes(node)
 
@@ -141,6 +159,8 @@ def on_pre_vote(node: Node, message: PreVote) -> None:
         and not _hears_leader(node, message.candidate)
         and _up_to_date(node, message)
     )
+    if granted and not node.state_durable:
+        return  # The answer would wait for the write, and be out of date. The candidate asks again.
     # A refusal carries this node's own term, so that a candidate that is behind learns it.
     term = message.term if granted else node.current_term
     node.outbox.send(message.candidate, PreVoteResponse(term, node.node_id, granted))
@@ -153,7 +173,7 @@ def on_pre_vote_response(node: Node, message: PreVoteResponse) -> None:
             return
     elif not node.answers_present_term(message.term) or node.role is not Role.PRE_CANDIDATE:
         return
-    node.votes[message.voter] = message.granted
+    node.pre_votes[message.voter] = message.granted
     _count_pre_votes(node)
 
 
@@ -185,8 +205,12 @@ def on_request_vote(node: Node, message: RequestVote) -> None:
 
 
 def on_request_vote_response(node: Node, message: RequestVoteResponse) -> None:
-    """Count a voter's response, if this node is still a candidate in that term."""
-    if node.answers_present_term(message.term) and node.role is Role.CANDIDATE:
+    """Count a voter's response, if this node has neither led nor followed since it campaigned in
+    that term.
+    """
+    if not node.answers_present_term(message.term):
+        return
+    if node.node_id in node.votes or node.role is Role.CANDIDATE:
         node.votes[message.voter] = message.granted
         _count_votes(node)
 
@@ -231,8 +255,9 @@ def _ask(node: Node) -> None:
     # asked again.
     node.resend_due_ms = node.now_ms + node.config.heartbeat_ms
     last = (node.log.last_index, node.log.last_term)
+    answered = node.pre_votes if node.role is Role.PRE_CANDIDATE else node.votes
     for voter in node.other_voters:
-        if voter in node.votes:
+        if voter in answered:
             continue
         if node.role is Role.PRE_CANDIDATE:
             node.outbox.send(voter, PreVote(node.current_term + 1, node.node_id, *last))
@@ -244,12 +269,13 @@ def _ask(node: Node) -> None:
 
 
 def _count_pre_votes(node: Node) -> None:
-    if quorum.vote_result(node.membership, node.votes) is quorum.VoteResult.WON:
+    if quorum.vote_result(node.membership, node.pre_votes) is quorum.VoteResult.WON:
         campaign(node)
 
 
 def _count_votes(node: Node) -> None:
     if quorum.vote_result(node.membership, node.votes) is quorum.VoteResult.WON:
+        node.role = Role.CANDIDATE  # It may have begun the next pre-vote.
         leader.become_leader(node)
 
 

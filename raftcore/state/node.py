@@ -86,6 +86,7 @@ class Node:
         "offers",
         "outbox",
         "postponed",
+        "pre_votes",
         "priority_delay_ms",
         "promised_to",
         "promised_until_ms",
@@ -95,6 +96,7 @@ class Node:
         "rng",
         "role",
         "skipped_elections",
+        "state_changed_ms",
         "transfer_election",
         "voted_for",
         "votes",
@@ -129,6 +131,8 @@ class Node:
         self.voted_for = hard_state.voted_for
         log.commit_to(min(hard_state.commit_index, log.last_index))
         self._state_dirty = False
+        self.state_changed_ms: int | None = None
+        """When the term or the vote last changed, until that is durable."""
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
         self.leader_state: LeaderState | None = None
@@ -150,6 +154,8 @@ class Node:
         self.votes: dict[NodeId, bool] = {}
         """The responses to this node's current campaign, keyed by voter so that each counts once.
         """
+        self.pre_votes: dict[NodeId, bool] = {}
+        """The same for its latest pre-vote."""
         self.transfer_election = False
         self.resend_due_ms: int | None = None
         self.election_due_ms: int | None = None
@@ -268,6 +274,7 @@ class Node:
         self.current_term = term
         self.voted_for = voted_for
         self._state_dirty = True
+        self.state_changed_ms = self.now_ms
 
     @property
     def state_durable(self) -> bool:

@@ -160,6 +160,19 @@ def test_if_all_are_slow_all_serve_and_take_turns(cluster, slow, seconds):
     assert all(each.waits and max(each.waits) <= 5 * seconds for each in everywhere)
 
 
+@pytest.mark.parametrize("syncs_s", [(2, 2, 2), (0, 3, 3)])
+def test_syncs_longer_than_the_election_timeout_elect_a_leader_that_stays(cluster, syncs_s):
+    for name, seconds in zip(cluster.names, syncs_s, strict=True):
+        slow_log(cluster, name, seconds)
+    cluster.kill("n1")
+    cluster.start("n1")
+    leader = cluster.leader()
+    term, traffic = cluster.status(leader)["term"], Traffic(cluster, leader, 0, workers=2)
+    throughout(cluster, 15, lambda: cluster.status(leader)["term"] == term)
+    assert traffic.waits
+    assert not traffic.failures
+
+
 def test_a_node_whose_log_hangs_serves_reads_only_if_all_hang(cluster):
     def serving() -> list[bool]:
         return [cluster.status(name)["may_serve_reads"] for name in ("n1", "n2", "n3")]

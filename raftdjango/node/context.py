@@ -43,6 +43,8 @@ class Process:
         self.stop = asyncio.Event()
         self.hurry = asyncio.Event()
         """Set when the stop must not wait for pending writes."""
+        self.serving: dict[str, Callable[[], set[str] | None]] = {}
+        """For each group of a member, what names the other machines that serve it, once formed."""
 
     def request_stop(self) -> None:
         """Ask for a clean stop. A second call makes the node stop at once."""
@@ -120,7 +122,7 @@ class Context:
 
     @property
     def another_serves(self) -> bool:
-        """Whether another node is ready, or lacks only a leader."""
+        """Whether another machine is ready in all groups, or lacks only a leader."""
         return True
 
     def now(self) -> float:

@@ -96,6 +96,11 @@ class _PendingRequest:
     granted: LockMessage | None = None
     granted_at: float = 0.0
 
+    def is_polled_by(self, params: LockRequest) -> bool:
+        """Return whether the worker asks for the same again. One that tried NOWAIT may now wait."""
+        is_same = self.granted is not None or params.wanted == self.params.wanted
+        return self.answered is None and not params.rows and is_same
+
     def reset(self) -> None:
         """Forget that the request was sent, so that it is sent again under a new number."""
         self.number, self.granted, self.waiting = 0, None, None
@@ -185,8 +190,8 @@ class Locks:
             return
         answer_by = now + REPEAT_S if params.stall_timeout_ms else deadline
         request = transaction.request
-        if request is not None and request.answered is None and not params.rows:
-            request.answered, request.answer_by = answered, answer_by
+        if request is not None and request.is_polled_by(params):
+            request.params, request.answered, request.answer_by = params, answered, answer_by
         else:
             if request is not None and request.answered is not None:
                 request.answered(LockState(why="the transaction has asked for another lock"))
@@ -413,6 +418,8 @@ class Locks:
         for transaction in list(self._transactions.values()):
             if (request := transaction.request) is not None:
                 request.reset()
+                # Later entries may be lost with the leader that named them.
+                request.after = min(request.after, host.commit_index)
                 if host.leader is not None:
                     request.progress_at = host.now()
             for kept in filter(None, [*transaction.rows, transaction.lock]):

@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 from contextlib import closing
+from pathlib import Path
 
 from raftdjango.backends.sqlite3.write_lock import WAIT_S
 from raftdjango.client import proposal_ids
 from raftdjango.entries import BlindDelete, Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.raft import log_writer
-from tests.node.nodes import NOTES, asking
+from tests.node.nodes import GROUP, NOTES, asking
 
 COMMIT_TIMEOUT_S = 10
 
 
-def slow_log(cluster, name: str, seconds: float) -> None:
+def slow_log(cluster, name: str, seconds: float, group: str = GROUP) -> None:
     """Have each sync of a machine's log take this long. Call `keep_logs_off_the_loop` first."""
-    disk = cluster[name].disk
+    disk, folder = cluster[name].disk, cluster.settings(name).group_dir(group)
 
     def sync(file) -> None:
-        cluster.pass_time(seconds)
+        if Path(file.name).is_relative_to(folder):
+            cluster.pass_time(seconds)
         type(disk).sync(disk, file)
 
     disk.sync = sync
@@ -38,8 +40,10 @@ def slow_applier(cluster, name: str, seconds: float) -> None:
 class Traffic:
     """Workers of one machine. Each begins a transaction every `interval_s`, if it can."""
 
-    def __init__(self, cluster, name: str, interval_s: float, workers: int = 1) -> None:
-        self._cluster, self._name, self._interval_s = cluster, name, interval_s
+    def __init__(
+        self, cluster, name: str, interval_s: float, workers: int = 1, group: str = GROUP
+    ) -> None:
+        self._cluster, self._name, self._interval_s, self._group = cluster, name, interval_s, group
         self.waits: list[float] = []
         """How long each committed transaction has waited for the write lock."""
         self.failures: list[str] = []
@@ -53,7 +57,7 @@ class Traffic:
 
     def _work(self) -> None:
         cluster = self._cluster
-        with closing(cluster.client(self._name)) as client:
+        with closing(cluster.client(self._name, self._group)) as client:
             while self._goes_on:
                 began, token = cluster.now, proposal_ids.next()
                 try:

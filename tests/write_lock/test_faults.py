@@ -7,12 +7,13 @@ import sys
 
 import pytest
 
-from raftcore.messages import ReadIndex
+from raftcore.messages import AppendEntries, ReadIndex
+from raftdjango.entries import Wanted
 from raftdjango.node.link.interface import Forward
 from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage
 from raftdjango.write_lock.leader import GATHER_S, SILENCE_S
 from raftdjango.write_lock.node import REPEAT_S
-from tests.node.nodes import lock
+from tests.node.nodes import asking, command, insert, lock
 from tests.waiting import wait_until
 from tests.write_lock.faults import deliver, elect, hold_back, is_lock_message, overhear, silence
 from tests.write_lock.workers import SENT_BACK, applied, is_idle, locks
@@ -277,3 +278,35 @@ def test_after_any_disorder_all_are_served_and_nothing_is_left(cluster, workers,
     ends = {token: end for each in workers.values() for token, end in each.ends.items()}
     assert set(ends) == cluster.proposed
     assert set(applied(cluster)) == {token for token in ends if ends[token] != SENT_BACK}
+
+
+def test_a_request_does_not_wait_for_entries_that_were_lost_with_their_leader(cluster, n1, n2):
+    cluster.network.lose(lambda sender, to, item: type(item) is AppendEntries)
+    client = cluster.client("n1")
+    for key in range(5):
+        proposal = command(insert(cluster.version, key, "lost"), client=client)
+        cluster.begin(cluster.client("n1").propose, *proposal, timeout_s=1)
+        cluster.pass_time(0.1)
+    n2.begin_taking(b"a")
+    cluster.pass_time(1)
+    cluster.kill("n1")
+    cluster.network.mend()
+    cluster.leader()
+    cluster.pass_time(1)
+    assert n2.has(b"a")
+
+
+def test_a_request_that_may_now_wait_is_not_refused(cluster, n2):
+    """A worker asks with NOWAIT while it has another database's lock. If its node is slow to ask
+    the leader, it gives that lock up and asks to wait.
+    """
+    n2.take(b"holder")
+    cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.TAKE))
+    client, take = cluster.client("n3"), asking(b"a", wanted=Wanted.NOWAIT.value)
+    assert client.lock(take, timeout_s=10).waiting
+    cluster.network.mend()
+    take.wanted = Wanted.WAIT.value
+    for _ in range(3):
+        assert client.lock(take, timeout_s=10).waiting
+    n2.end(b"holder")
+    assert client.lock(take, timeout_s=10).granted

@@ -143,6 +143,25 @@ def test_a_slow_machine_serves_when_no_other_does(cluster):
     throughout(cluster, 10, lambda: any(cluster.status(each)["ready"] for each in ("n2", "n3")))
 
 
+def test_slowness_in_different_databases_leaves_a_machine_in_service(monkeypatch):
+    """A machine is in service only if all of its databases are."""
+    keep_logs_off_the_loop(monkeypatch)
+    slow = {"default": "n1", "b": "n2", "c": "n3"}
+    with Cluster(3, groups=list(slow), election_timeout_ms=1000, heartbeat_ms=250) as cluster:
+        cluster.form()
+        for group, name in slow.items():
+            cluster.version = make_table(cluster.client("n1", group))
+            slow_log(cluster, name, 3, group)
+            Traffic(cluster, "n2" if name == "n1" else "n1", 1, group=group)
+        served = []
+        for _ in range(25):
+            cluster.pass_time(1)
+            served.append(sum(cluster.status(n, group)["ready"] for group, n in slow.items()))
+        assert min(served) < 3
+        # Several may leave at the same moment, until they hear of each other.
+        assert served.count(0) <= 3, served
+
+
 def test_one_stall_is_no_slowness(cluster):
     others_write(cluster, "n3")
     slow_applier(cluster, "n3", 8)

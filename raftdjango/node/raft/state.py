@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
+from raftdjango.entries import member_name
 from raftdjango.node.compat import reason_code
 from raftdjango.node.context import Context
 from raftdjango.node.errors import NeedsCopy
@@ -50,6 +51,7 @@ class GroupState(Context):
         """Whether the database shows all that was committed when this node first heard of a leader."""
         self.applied_elsewhere = 0
         """The last entry on which this node was stuck although another member has applied it."""
+        self.process.serving[self.name] = self._serving
 
     @property
     def is_alone(self) -> bool:
@@ -57,10 +59,17 @@ class GroupState(Context):
 
     @property
     def another_serves(self) -> bool:
-        return any(
-            not each.reason or reason_code(each) == Kind.NO_LEADER.name.lower()
-            for each in self.peers.recent(MemberReport, HEARD_S).values()
-        )
+        serving = [found for each in self.process.serving.values() if (found := each()) is not None]
+        return bool(serving and set.intersection(*serving))
+
+    def _serving(self) -> set[str] | None:
+        if not self.cluster_id:  # A database that is being added keeps no machine out of service.
+            return None
+        return {
+            member_name(member)
+            for member, each in self.peers.recent(MemberReport, HEARD_S).items()
+            if not each.reason or reason_code(each) == Kind.NO_LEADER.name.lower()
+        }
 
     @property
     def commit_index(self) -> int:

@@ -33,9 +33,9 @@ class Slowness(Part):
         context, database, turns = self._context, self._database, self._turns
         if database.long_entry.index or database.is_locked:
             turns.excuse()
-        if not context.another_serves:  # A slow node is better than none.
-            turns.forget()
         turns.judge(now := context.now())
+        if turns.is_slow and not context.another_serves:  # A slow node is better than none.
+            turns.forget()
         if not turns.is_slow:
             context.problems[Kind.SLOW_DISK] = ""
         elif turns.is_late or not context.problems[Kind.SLOW_DISK]:

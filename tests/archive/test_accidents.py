@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 import pytest
 
 from raftdjango.archive.writing import write_segment
+from raftdjango.node.problems import Kind
+from tests.advice import await_health, await_problem, carries_out
 from tests.archive.test_nodes import archived
 from tests.harness import Cluster
 from tests.ops.databases import rows
@@ -46,6 +48,7 @@ def check_times(cluster, name, folder, began_ms):
     assert began_ms - 60_000 < times[0] <= times[-1] < time.time_ns() // 10**6 + 60_000
 
 
+@carries_out(Kind.ARCHIVE_HAS_THE_SITE, Kind.ARCHIVE_IS_SHARED)
 def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_path):
     (folder := tmp_path / "archive").mkdir()
     settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(folder)}
@@ -55,7 +58,7 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
         own = archived(site, "n1", folder)
 
         new.start()
-        advice = wait_until(lambda: problem(new, "has no tables"), "the empty cluster's problem")
+        advice = await_problem(Kind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
         new.raftctl("n1", *re.search(r"raftctl (restore .*?)\. ", advice)[1].split(), "--yes")
         assert new.worker("n1").call("items") == {"real": 0}
         wait_until(lambda: not problem(new, "has no tables"), "the end of that problem")
@@ -67,7 +70,7 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
         wait_until(writes_later, "a write of the second site")
         site.raftctl("n1", "restore", "--as-of", "latest", "--yes")
         assert site.worker("n1").call("items") == {"real": 0}
-        advice = wait_until(lambda: problem(site, "Another cluster writes"), "the site's problem")
+        advice = await_problem(Kind.ARCHIVE_IS_SHARED, lambda: site.status("n1"))
 
         (elsewhere := tmp_path / "elsewhere" / "default").mkdir(parents=True)
         new.settings["ARCHIVE"] = str(elsewhere.parent)
@@ -78,7 +81,7 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
         restart(site)
         for each in (site, new):
             wait_until(lambda e=each: e.status("n1").get("archive", {}).get("oldest_time"), "it")
-            wait_until(lambda e=each: not problem(e, ""), "health")
+            await_health(lambda e=each: e.status("n1"))
             each.assert_quiet_logs()
 
 

@@ -12,6 +12,8 @@ from contextlib import closing
 import pytest
 
 from raftdjango.archive import open_archive
+from raftdjango.node.problems import Kind
+from tests.advice import await_health, await_problem, carries_out
 from tests.harness import Cluster, applied_index
 from tests.waiting import wait_until
 
@@ -136,6 +138,7 @@ def test_a_node_drops_its_verdicts_with_its_database_and_keeps_none_without_an_a
 
 
 @pytest.mark.slow
+@carries_out(Kind.ARCHIVE)
 def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
     (folder := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
@@ -150,10 +153,12 @@ def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
         cluster.await_ready("n1")
         cluster.worker("n1").call("create_item", "on the new machine")
 
-        def summary(name):
-            return cluster.await_status(name)["health"]["summary"]
+        def status():
+            return cluster.await_status("n1")
 
-        wait_until(lambda: "writes missing in the archive. The folder" in summary("n1"), "it")
+        wait_until(
+            lambda: "archive. The folder" in await_problem(Kind.ARCHIVE, status), "the cause"
+        )
         assert not cluster.await_status("n2")["log_compacted"]
         cluster.signal(signal.SIGSTOP, "n2", "n3")
         (tmp_path / "away").rename(folder)
@@ -161,7 +166,7 @@ def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
         cluster.signal(signal.SIGCONT, "n2", "n3")
         archived(cluster, "n2", folder, first)
         wait_until(lambda: cluster.await_status("n2")["log_compacted"], "a compaction")
-        wait_until(lambda: summary("n1").startswith("Healthy"), "health")
+        await_health(status)
         cluster.assert_quiet_logs()
 
 

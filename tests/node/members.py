@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from unittest import mock
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole, VerdictKind
 from raftdjango.node.link.remote import Caller
+from raftdjango.ops.verbs import BY_VERB, members
+from raftdjango.ops.verbs.operation import Dialog
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member
 from tests.simulated_nodes.cluster import Cluster
+from tests.simulated_nodes.commands import run_command
 from tests.waiting import wait_until, wait_while
 
 
@@ -72,6 +76,14 @@ def transfer(cluster, name):
     """Do through n1 what `raftctl transfer` does."""
     change(cluster, "n1", HandOver(member_id(cluster, name)))
     wait_until(lambda: cluster.leader() == name, f"{name} to lead")
+
+
+def raftctl(cluster, name, verb, **options):
+    """Run a verb of `raftctl` on a machine, and agree to its questions."""
+    operation = BY_VERB[verb](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
+    # A simulated machine has no Django connection to propose through.
+    with mock.patch.object(members, "propose", lambda alias, body: change(cluster, name, body)):
+        run_command(cluster[name], operation.run)
 
 
 def ask(cluster, name, request, *, through="n1"):

@@ -27,7 +27,8 @@ class OneNode:
         self.folder = Path(tempfile.mkdtemp(prefix="rn"))  # A socket's path must be short.
         self.database = self.folder / "n1" / "db.sqlite3"
         self.database.parent.mkdir()
-        nodes = {"n1": f"http://127.0.0.1:{free_ports(1)[0]}"}
+        scheme = "https" if "cert_file" in settings else "http"
+        nodes = {"n1": f"{scheme}://127.0.0.1:{free_ports(1)[0]}"}
         self.settings = Settings(
             node_id="n1", nodes=nodes, data_dir=self.folder / "raft", **settings
         )

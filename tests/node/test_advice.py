@@ -1,18 +1,23 @@
 """The next step of each problem is carried out where the problem arises, and ends in health.
 
 A case causes the problem, yields the machine that has it and words of the advice, and then does what
-the advice says.
+the advice says. A problem that needs real files, sockets or processes, or a cluster of another
+shape, has a test that `carries_out` its advice instead.
 """
 
 from __future__ import annotations
 
+import re
+import shutil
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
-from pathlib import Path
+from functools import partial
+from importlib import import_module
 from unittest import mock
 
 import pytest
+from django.db import OperationalError
 
 from raftdjango.applier import EnvironmentFault
 from raftdjango.client.damage_report import report_damage
@@ -20,13 +25,18 @@ from raftdjango.entries import Compare, Restore
 from raftdjango.node.database import damage
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.link.client import UNKNOWN_GROUP
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft import log_writer
 from raftdjango.ops.resync import resync
+from tests import harness
+from tests.advice import TESTS, await_health, await_problem, carries_out
+from tests.api.test_tls import issue
 from tests.node import test_stuck_entries as stuck
 from tests.node.members import change, expect, transfer, wipe
-from tests.node.nodes import GROUP, NODE_TIMEOUT_S, make_table, write
+from tests.node.nodes import GROUP, NODE_TIMEOUT_S, lock, make_table, write
 from tests.node.notes import await_reason
+from tests.node.one_node import OneNode
 from tests.node.replicas import not_applying
 from tests.node.test_bootstrap import run_alone, set_nodes
 from tests.node.test_copied_disks import copy_of
@@ -35,25 +45,18 @@ from tests.simulated_nodes import files
 from tests.simulated_nodes.clockwork import Event
 from tests.simulated_nodes.cluster import Cluster
 from tests.simulated_nodes.commands import run_command
+from tests.simulated_nodes.network import SimulatedLink
 from tests.waiting import wait_until, wait_while
 
 failing = stuck.failing
 CASES = {}
-ELSEWHERE = {
-    Kind.SQLITE_LOCKED: "node/test_faults.py::test_who_keeps_the_write_lock_is_named_and_then_all_goes_on",
-    Kind.ARCHIVE: "archive/test_nodes.py::test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it",
-    **dict.fromkeys(
-        (Kind.ARCHIVE_IS_SHARED, Kind.ARCHIVE_HAS_THE_SITE),
-        "archive/test_accidents.py::"
-        "test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works",
-    ),
-    Kind.SLOW_DISK: "write_lock/test_slow_machines.py::"
-    "test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced",
-    Kind.BEING_ADDED: "shards/test_cluster.py::test_the_count_grows",
-    Kind.OLD_WORKER: "cluster/test_upgrades.py::test_older_releases_are_refused_and_the_advice_works",
-    Kind.CERTIFICATE: "api/test_tls.py::test_a_renewed_certificate_is_used_and_half_a_renewal_is_not",
-}
-"""The tests for the problems that need real processes, sockets, files or transactions."""
+ELSEWHERE = (
+    "tests.archive.test_accidents",
+    "tests.archive.test_nodes",
+    "tests.node.test_faults",
+    "tests.write_lock.test_slow_machines",
+)
+"""The other modules with a test that `carries_out` advice."""
 NOT_SHOWN = {
     Kind.LEFT_BEHIND: "it only keeps pages from being served",
     Kind.SUSPECT: "it only keeps copies from being given",
@@ -307,6 +310,17 @@ def a_copy_of_a_disk_is_started(cluster, patch):
     yield "n2", "manage.py raftctl clone"
 
 
+@case(Kind.OLD_WORKER)
+def a_worker_of_an_old_release_asks_for_the_lock(cluster, patch):
+    """`cluster/test_upgrades.py` has real old workers, and the advice for old machines."""
+    with mock.patch("raftdjango.client.socket.__version__", ""), pytest.raises(OperationalError):
+        lock(old := cluster.client("n2"), b"old")
+    yield "n2", "Restart all workers"
+    old.close()
+    with closing(cluster.client("n2")) as new:
+        assert lock(new, b"new").granted
+
+
 @case(Kind.CLOCK)
 def a_clock_is_wrong(cluster, patch):
     cluster["n2"].clock_ahead_s = 600
@@ -342,12 +356,7 @@ def test_the_advice_ends_in_a_healthy_cluster(failing, cluster, monkeypatch, kin
 
     wait_while(why_not_shown, f"{machine} to advise {advice!r}")
     assert next(steps, None) is None
-
-    def why_not_healthy():
-        summaries = (cluster.status(n).get("health", {}).get("summary") for n in cluster.running)
-        return next((f"{each}" for each in summaries if not f"{each}".startswith("Healthy")), "")
-
-    wait_while(why_not_healthy, "health")
+    await_health(*(partial(cluster.status, each) for each in cluster.running))
     cluster.assert_equal()
 
 
@@ -364,9 +373,69 @@ def test_the_only_node_names_a_backup_if_the_log_cannot_make_its_database_anew()
         assert not cluster.status("n1")["may_serve_reads"]
         assert "reject" not in f"{cluster.status('n1')['health']}"
 
-        cluster.stop("n1")
-        cluster.lose_disk("n1")
-        cluster.start().await_ready("n1")
+
+@pytest.mark.cluster
+def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
+    backup = tmp_path / "backup.sqlite3"
+    with harness.Cluster(tmp_path / "site", size=1, COMMIT_TIMEOUT_S=30) as site:
+        site.start_and_migrate()
+        site.worker("n1").call("create_item", "kept")
+        site.raftctl("n1", "backup", f"{backup}")
+        site.raftctl("n1", "restore", f"{backup}", "--yes")
+        site.dismiss_workers()
+        assert site.stop("n1") == 0
+        site.lose_database("n1")
+        site.start()
+
+        def advised():
+            summary = site.status("n1").get("health", {}).get("summary", "")
+            return re.search(r"move (\S+) and (\S+) away.*raftctl (adopt) FILE", summary)
+
+        *paths, verb = wait_until(advised, "the advice").groups()
+        assert site.stop("n1") == 0
+        for path in paths:
+            shutil.move(path, tmp_path)
+        site.start()
+        site.await_status("n1")
+        site.raftctl("n1", verb, f"{backup}", "--yes")
+        await_health(lambda: site.status("n1"))
+        site.worker("n1").call("create_item", "new")
+        assert site.worker("n1").call("items") == {"kept": 0, "new": 0}
+
+
+@carries_out(Kind.BEING_ADDED)
+def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
+    """`shards/test_cluster.py` does this with real nodes, whose refusal this one imitates."""
+
+    def refuse(link, url, items):
+        link.peer.note_failure("stream", UNKNOWN_GROUP, "No such group.", is_refusal=True)
+
+    with Cluster(3, groups=(GROUP, "new")) as cluster:
+        files = {name: cluster[name].databases.pop("new") for name in cluster.names}
+        cluster.start().leader()
+
+        def restart_with_it(name):
+            cluster.stop(name)
+            cluster[name].databases["new"] = files[name]
+            cluster.start(name).await_ready(name)
+
+        with mock.patch.object(SimulatedLink, "undelivered", refuse):
+            restart_with_it("n1")
+            advice = await_problem(Kind.BEING_ADDED, lambda: cluster.status("n1", "new"))
+        assert "until most raftnodes have been restarted with it" in advice
+        restart_with_it("n2")
+        cluster.await_ready("n1", "new")
+        restart_with_it("n3")
+        await_health(*(partial(cluster.status, n, g) for n in files for g in cluster.groups))
+
+
+@carries_out(Kind.CERTIFICATE)
+def test_a_certificate_that_expires_soon_is_renewed(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftdjango.node.status.machine.MEASURE_S", 0)
+    with OneNode(secret="s" * 50, **issue(tmp_path, days=3)) as node:
+        assert "Renew it" in await_problem(Kind.CERTIFICATE, node.status)
+        issue(tmp_path)
+        await_health(node.status)
 
 
 def test_the_graver_problem_comes_first(cluster):
@@ -386,8 +455,24 @@ def test_the_graver_problem_comes_first(cluster):
 
 
 def test_each_problem_has_a_case():
-    covered = {kind for kind, _ in CASES} | ELSEWHERE.keys() | NOT_SHOWN.keys()
+    for module in ELSEWHERE:
+        import_module(module)
+    covered = {kind for kind, _ in CASES} | TESTS.keys() | NOT_SHOWN.keys()
     assert set(Kind) - covered == set()
-    for kind, test in ELSEWHERE.items():
-        file, name = test.split("::")
-        assert f"def {name}(" in (Path(__file__).parents[1] / file).read_text(), kind
+
+
+@pytest.mark.parametrize("steps", ["", "health", "problem", "health problem"])
+def test_a_test_that_skips_a_step_does_not_count(monkeypatch, steps):
+    monkeypatch.setattr("tests.advice.TESTS", {})
+    problems = [{"text": "n1: its certificate has expired.", "next_step": ""}]
+
+    @carries_out(Kind.CERTIFICATE)
+    def test():
+        for step in steps.split():
+            if step == "problem":
+                await_problem(Kind.CERTIFICATE, lambda: {"health": {"problems": problems}})
+            else:
+                await_health(lambda: {"health": {"summary": "Healthy"}})
+
+    with pytest.raises(AssertionError, match="has not awaited"):
+        test()

@@ -15,6 +15,8 @@ from raftdjango.entries import VerdictKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.database import local
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.problems import Kind
+from tests.advice import await_health, await_problem, carries_out
 from tests.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table, write
 from tests.simulated_nodes.clockwork import Event
 from tests.simulated_nodes.cluster import Cluster
@@ -47,7 +49,8 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
     assert cluster.rows("n1") == [(1, "note 1")]
 
 
-def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(node, monkeypatch):
+@carries_out(Kind.SQLITE_LOCKED)
+def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(node, monkeypatch, caplog):
     monkeypatch.setattr(local, "LOCK_WAIT_S", 0.1)
     client = node.client()
     proposal = command(insert(make_table(client), 1, "x"), client=client, expires_in_ms=600_000)
@@ -59,9 +62,11 @@ def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(node, monkeypatc
         status = node.status()
         assert not status["ready"]
         assert f"write lock is held by process {os.getpid()}" in status["not_ready_reason"]
+        assert "read the log" in await_problem(Kind.SQLITE_LOCKED, node.status)
+        wait_until(lambda: f"held by process {os.getpid()}" in caplog.text, "the log to name it")
         holder.execute("ROLLBACK")
     assert uncertain.value.resolve(NODE_TIMEOUT_S) is True
-    wait_until(lambda: node.status()["ready"], "readiness")
+    await_health(node.status)
 
 
 def test_a_stop_waits_for_what_is_under_way(cluster):

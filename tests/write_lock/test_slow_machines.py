@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
-from raftdjango.entries import ChangeMember, MemberRole, member_id
 from raftdjango.exceptions import CommitUncertain
+from raftdjango.node.problems import Kind
 from raftdjango.write_lock.turns import KEPT_S, RECOVERY_S
+from tests.advice import await_health, await_problem, carries_out
+from tests.node.members import raftctl
 from tests.node.nodes import command, insert, make_table, write
 from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until
@@ -109,6 +113,7 @@ def test_the_state_outlasts_the_transactions_and_ends_with_its_cause(cluster):
     assert cluster.log_of("n3").count("is not ready: it is slow") == 1
 
 
+@carries_out(Kind.SLOW_DISK)
 def test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced(cluster):
     others = others_write(cluster, "n3")
     slow_log(cluster, "n3", 5)
@@ -120,15 +125,14 @@ def test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced(clust
     assert "check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
     assert all(max(each.waits) < 4 and not each.failures for each in others)
 
-    assert "stop its raftnode" in health["summary"]
-    assert health["summary"].endswith("raftctl replace n3.")
+    advice = await_problem(Kind.SLOW_DISK, lambda: cluster.status("n1"))
+    assert "stop its raftnode" in advice
+    assert advice.endswith("raftctl replace n3.")
     cluster.stop("n3")
-    client = cluster.client("n1")
-    replace = ChangeMember(member_id("n3", b""), "http://n3", role=MemberRole.EXPECTED)
-    client.propose(*command(replace, client=client), timeout_s=COMMIT_TIMEOUT_S)
+    raftctl(cluster, "n1", "replace", node="n3")
     cluster.lose_disk("n3")
     cluster.start("n3")
-    wait_until(lambda: cluster.status("n1")["health"]["state"] == "healthy", "a healthy cluster")
+    await_health(*(partial(cluster.status, name) for name in cluster.names))
 
 
 def test_a_slow_machine_serves_when_no_other_does(cluster):

@@ -7,6 +7,7 @@ at the first mistake that it meets; `raftdjango.checks` validates all values.
 from __future__ import annotations
 
 import os
+import shlex
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
 from pathlib import Path
@@ -140,6 +141,12 @@ def group_of(alias: str) -> str:
     """Return the name of an alias' Raft group: `OPTIONS["raft"]["group"]`, or else the alias."""
     options: dict[str, Any] = django_settings.DATABASES[alias].get("OPTIONS") or {}  # type: ignore[assignment]
     return str((options.get("raft") or {}).get("group", alias))
+
+
+def database_option(group: str) -> str:
+    """Return the `--database ALIAS ` that a command needs for a group, which may be nothing."""
+    alias = next((each for each in replicated_aliases() if group_of(each) == group), group)
+    return "" if alias == "default" else f"--database {shlex.quote(alias)} "
 
 
 def database_path(alias: str) -> Path:

@@ -93,10 +93,10 @@ class SegmentFolder:
         try:
             self._disk.write(file, header.encode(), 0)
             self._disk.sync(file)
+            self.prepare(header.sequence + 1, before)
         except BaseException:
             file.close()
             raise
-        self.prepare(header.sequence + 1, before)
         return file, path.stat().st_size
 
     def make(self, sequence: int, bytes_min: int = 0) -> Path:

@@ -72,7 +72,7 @@ class WriteAheadLog:
         """The lock that keeps `compact`, `reset` and `close` from running at the same time."""
         self._snapshot = state.snapshot
         self._index = state.index
-        self._hard_state = state.hard_state
+        self._hard_state = self._framed_state = state.hard_state
         self._hard_state_pending = False
         self._pending: list[Entry] = []
         self._replacing: int | None = None
@@ -267,7 +267,7 @@ class WriteAheadLog:
                 self._index.add_frame(entries[0].index, self._sequence, self._offset, len(frame))
                 del self._pending[: len(entries)]
                 self._replacing = None
-            self._hard_state_pending = False
+            self._hard_state_pending, self._framed_state = False, self._hard_state
             segment.content_bytes += len(frame)
             segment.checksum = checksum
         self._chain = crc
@@ -290,18 +290,18 @@ class WriteAheadLog:
     def _contents(self) -> Contents | None:
         """Return the current segment's table of contents, or None if it cannot be derived now.
 
-        That is so while a replacement of entries or a new hard state is pending, because the state
-        in memory then differs from what the segment holds.
+        That is so while a replacement of entries is pending, because the index in memory then
+        differs from what the segment holds.
         """
         with self._lock:
             segment = self._segments.get(self._sequence)
-            if segment is None or self._replacing is not None or self._hard_state_pending:
+            if segment is None or self._replacing is not None:
                 return None
             return Contents(
                 segment.content_bytes,
                 segment.checksum,
                 self._chain,
-                self._hard_state,
+                self._framed_state,
                 self._index.newest(self._sequence, self._last_framed),
             )
 
@@ -352,7 +352,7 @@ class WriteAheadLog:
                 self._index = LogIndex(base.first_index)
                 self._pending.clear()
                 self._replacing = None
-                self._hard_state_pending = False
+                self._hard_state_pending, self._framed_state = False, base.hard_state
                 self._begin_at(base)
             self._begin_segment(HEADER_BYTES)
             self._remove_before(following)

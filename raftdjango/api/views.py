@@ -154,6 +154,7 @@ class SignedView(EndpointView):
             response.data["leader"] = member_name(state.leader or "") or None
             if isinstance(exc, PeerRefused):
                 response.data["applied_index"] = state.applied_index
+                response.data["terms"] = state.history.SerializeToString().hex()
             envelope = exc.envelope if isinstance(exc, StaleBoot) else self.envelope
             if envelope is not None:
                 _sign(response, state.transport, envelope, self.request._request.path)

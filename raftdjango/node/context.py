@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.node.problems import Kind, Problems
 from raftdjango.node.tasks import Tasks
+from raftdjango.wire.peer_pb2 import History
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -81,6 +82,8 @@ class Context:
         """The cluster's level as of `applied_index`."""
         self.cluster_id = b""
         """Empty until the cluster has formed."""
+        self.history = History()
+        """The terms of the committed entries. Only a member that is open knows them."""
         self.leaderless_since: float | None = self.now()
         """The monotonic time since which no leader is known, or None while one is."""
         elections_s = OUTAGE_ELECTIONS * self.settings.election_timeout_ms / 1000

@@ -110,7 +110,7 @@ class Group:
             OtherClusters(state, wants_to_join=lasting.wants_to_join),
             self.comparer,
             lost_writes,
-            Copies(state, state.core, state.history),
+            Copies(state, state.core),
             Uploads(UploadedFiles(state.folder, state.database), opened.applier),
             self.replicas,
             self.activity,

@@ -236,7 +236,8 @@ class Member(LifeCycle):
         context, lasting, kept_log = self.context, self._lasting, None
         assert self._meta is not None
         # A damaged file is kept in any case, and may be impossible to copy.
-        lost = None if context.damage else keep_if_lost(context.database, self._terms)
+        if not context.damage:
+            keep_if_lost(context.database, self._terms, has_joined=self._successor is not None)
         save_history(context.folder, self._terms)
         if (successor := self._successor) is not None:
             self._successor, kept_log = None, successor.take_over()
@@ -251,12 +252,6 @@ class Member(LifeCycle):
             lasting.healed = self._history.on_healed(
                 damage or "its database is damaged", kept_log, kept
             )
-        if lost is not None:
-            lasting.healed = (
-                f"had writes that the cluster has lost. They are in {lost}: bring the missing "
-                f"rows back with manage.py raftctl restore {lost} --missing-rows TABLE"
-            )
-            logger.critical("Group %s: %s has %s.", context.name, context.machine, lasting.healed)
         lasting.is_from_copy = not isinstance(context.need, MustJoin)
         self._meta, self._join, self._index_min = None, None, 0
 

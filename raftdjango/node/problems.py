@@ -85,6 +85,7 @@ class Kind(Enum):
     LEFT_BEHIND = Blocks.READS, ""
     SUSPECT = Blocks.COPIES | Blocks.ARCHIVE, ""
     # Warnings:
+    KEPT_WRITES = Blocks.NOTHING, ""
     STUCK_ENTRY = (
         Blocks.NOTHING,
         "If it is a large migration, wait. If none ever will: manage.py raftctl reject.",

@@ -11,6 +11,7 @@ from raftdjango.conf import Settings
 from raftdjango.node.link.http.server import HttpServer
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.link.transport import Transport
+from raftdjango.wire.peer_pb2 import History
 from tests.harness import free_ports
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class Group:
     handlers: dict[type, Callable[..., Any]] = field(default_factory=dict)
     leader: str | None = None
     applied_index: int = 0
+    history = History()
     why_closed: str = ""
     context = SimpleNamespace(need=None)
 
@@ -64,7 +66,7 @@ class Group:
     def on_gone(self, peer: str) -> None:
         self.gone.add(peer)
 
-    def on_no_member(self, applied_index: int) -> None: ...
+    def on_no_member(self, applied_index: int, terms: bytes) -> None: ...
 
     def status(self) -> dict[str, Any]:
         return self.facts

@@ -97,20 +97,14 @@ def test_writes_that_only_one_machine_has_come_back(bare_cluster, tmp_path):
     cluster.start("n1")
     for name in cluster.names:
         wait_until(lambda n=name: "the cluster has lost" in summary(cluster, n), "the advice")
-    advice = summary(cluster, "n2").replace("FILE", str(tmp_path / "saved.sqlite3"))
-    advice = advice.replace("TABLE", "project.Item")
-    backup, restore, resync = map(shlex.split, re.findall(r"raftctl (.*?)\.(?: |$)", advice))
-    cluster.raftctl("n1", *backup)
-    cluster.raftctl("n2", *restore, "--yes")
-    cluster.raftctl("n2", *resync, "--yes")
+    (resync,) = re.findall(r"raftctl (.*?)\.(?: |$)", summary(cluster, "n2"))
+    cluster.raftctl("n2", *shlex.split(resync), "--yes")
+    wait_until(lambda: "n1 has kept writes" in summary(cluster, "n2"), "the next advice")
+    advice = summary(cluster, "n2").replace("TABLE", "project.Item")
+    (restore,) = map(shlex.split, re.findall(r"raftctl (.*?)\.(?: |$)", advice))
+    cluster.raftctl("n1", *restore, "--yes")
+    shutil.move(restore[1], tmp_path)
 
     cluster.assert_equal()
     assert sorted(cluster.worker("n3").call("items")) == sorted(["before", *lost])
     wait_until(lambda: summary(cluster, "n1").startswith("Healthy"), "a healthy cluster")
-
-    # The file that the resync has kept serves as well as the backup, as the status of n1 says.
-    cluster.worker("n1").call("delete_item", lost[0])
-    (kept,) = (cluster.folder / "n1").glob("db.sqlite3.lost-writes-*[0-9]")
-    cluster.raftctl("n1", "restore", str(kept), "--missing-rows", "project.Item", "--yes")
-    cluster.assert_equal()
-    assert lost[0] in cluster.worker("n3").call("items")

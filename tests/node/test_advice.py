@@ -30,7 +30,7 @@ from tests.node.notes import await_reason
 from tests.node.replicas import not_applying
 from tests.node.test_bootstrap import run_alone, set_nodes
 from tests.node.test_copied_disks import copy_of
-from tests.node.test_lost_writes import lose_writes
+from tests.node.test_lost_writes import lose_writes, take_kept_rows
 from tests.simulated_nodes import files
 from tests.simulated_nodes.clockwork import Event
 from tests.simulated_nodes.cluster import Cluster
@@ -80,8 +80,19 @@ def a_disk_is_put_back(cluster, patch):
     lose_writes(cluster)
     cluster.kill("n1")
     cluster.start("n1")
-    yield "n1", "Then: manage.py raftctl resync n1."
+    yield "n1", "manage.py raftctl resync n1."
     raftctl_resync(cluster, "n1")
+    take_kept_rows(cluster)
+
+
+@case(Kind.KEPT_WRITES)
+def a_member_with_lost_writes_is_resynced(cluster, patch):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    await_reason(cluster.start("n1"), "n1", "that the cluster has lost")
+    raftctl_resync(cluster, "n1")
+    yield "n1", "Then move the file to another folder."
+    take_kept_rows(cluster)  # cluster/test_accidents.py runs the restore.
 
 
 @case(Kind.DISK_FULL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 from contextlib import closing
 
@@ -10,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.entries import HandOver
+from raftdjango.entries import ChangeMember, HandOver, MemberRole
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.raft.history import extend, first_difference
 from raftdjango.wire.peer_pb2 import History, MemberReport
-from tests.node.members import ask, await_voters, change, transfer
+from tests.node.members import ask, await_voters, change, transfer, wipe
 from tests.node.nodes import run_sql
 from tests.node.notes import ENOUGH, Notes, await_compaction, await_reason, log_folder
 from tests.waiting import wait_until
@@ -81,11 +82,18 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
     cluster.await_ready("n1")
     notes.assert_everywhere()
     await_voters(cluster, *cluster.names)
-    await_advice_ends(cluster)
+    assert set(LOST) <= set(take_kept_rows(cluster))
+
+
+def take_kept_rows(cluster):
+    """Return the rows of the file that all members name, and end the problem as they advise."""
     (kept,) = cluster["n1"].folder.glob("db.sqlite3.lost-writes-*")
+    await_advice(cluster, f"raftctl restore {kept} --missing-rows TABLE", *cluster.names)
     assert kept.stat().st_mode & 0o077 == 0
-    with closing(sqlite3.connect(kept)) as connection:
-        assert set(LOST) <= set(connection.execute("SELECT id, text FROM note"))
+    with closing(sqlite3.connect(kept.rename(cluster.folder / "saved"))) as connection:
+        rows = connection.execute("SELECT id, text FROM note").fetchall()
+    await_advice_ends(cluster)
+    return rows
 
 
 def await_advice_ends(cluster):
@@ -115,19 +123,60 @@ def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_com
     assert cluster.rows("n1") == LOST
 
 
-def test_a_member_that_heals_its_log_keeps_them(cluster):
+@pytest.mark.parametrize("writes", [0, 15], ids=["fewer", "more"])
+def test_a_member_that_heals_its_log_keeps_them(cluster, writes):
     lose_writes(cluster)
     cluster.kill("n1")
     notes = Notes(cluster, "n2")
-    notes.write(15)
+    notes.write(writes)
     for path in log_folder(cluster, "n1").glob("*.wal"):
         path.unlink()
-    healed = cluster.start("n1").await_ready("n1")["healed"]
+    cluster.start("n1").await_ready("n1")
     notes.assert_everywhere()
-    (kept,) = cluster["n1"].folder.glob("db.sqlite3.lost-writes-*")
-    assert f"writes that the cluster has lost. They are in {kept}" in healed
-    with closing(sqlite3.connect(kept)) as connection:
-        assert connection.execute("SELECT id, text FROM note").fetchall() == LOST
+    cluster.kill("n1")
+    cluster.start("n1")
+    assert take_kept_rows(cluster) == LOST
+
+
+def test_a_power_cut_that_takes_them_from_the_database_leaves_them_in_the_log(cluster):
+    cluster.settle()
+    before = cluster["n1"].take_image()
+    lose_writes(cluster)
+    cluster["n1"].lose_power()
+    for name in ("db.sqlite3", "db.sqlite3-wal"):  # The worst that a power cut can do.
+        shutil.copy(before / name, cluster["n1"].folder)
+    Notes(cluster, "n2").write(3)
+    cluster.start("n1")
+    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    ask(cluster, "n1", Resync(), through="n2")
+    wait_until(lambda: cluster.status("n1").get("from_copy"), "the copy")
+    assert take_kept_rows(cluster) == LOST
+
+
+def test_a_member_that_was_removed_meanwhile_says_that_it_has_them(cluster):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    change(cluster, "n2", ChangeMember("n1", role=MemberRole.LEAVING))
+    members = "SELECT node_id FROM raftdjango_member"
+    wait_until(lambda: all(len(cluster.rows(n, members)) == 2 for n in ("n2", "n3")), "the removal")
+    await_advice(
+        cluster.start("n1"), "n1 is not ready: it has writes that the cluster has lost", "n1"
+    )
+    assert cluster.rows("n1") == LOST
+
+
+def test_a_former_disk_of_a_member_says_that_it_has_them(cluster):
+    lose_writes(cluster)
+    image = cluster["n1"].take_image()
+    wipe(cluster, "n1")
+    cluster.start("n1").await_ready("n1")
+    Notes(cluster, "n2").write(15)
+    cluster.kill()
+    cluster.start("n2", "n3").leader("n2", "n3")
+    cluster["n1"].put_image(image)
+    cluster.start("n1", wait=False)
+    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert cluster.rows("n1") == LOST
 
 
 def test_a_member_that_only_stalled_finds_it_out(cluster):

@@ -74,7 +74,7 @@ def test_a_node_that_may_be_behind_does_not_say_that_nothing_is_lost() -> None:
 def test_the_advice_spares_the_other_databases_of_the_machines() -> None:
     text = describe_conflict(facts(Y, 2), facts(X), "events")
     assert "move their folder DATA_DIR/events and" in text
-    assert text.count("--database ALIAS FILE") == 2
+    assert text.count("--database events FILE") == 2
 
 
 class Node:

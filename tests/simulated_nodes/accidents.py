@@ -1,11 +1,12 @@
 """An operator who makes mistakes: `python -m tests.simulated_nodes SEEDS --accidents`.
 
 The operator copies disks and starts them as staging, puts snapshots back, wipes disks, swaps node
-ids, starts machines in any order and sets clocks wrong, while both sites write. Two things must hold:
+ids, cuts the power, starts machines in any order and sets clocks wrong, while both sites write. Two
+things must hold:
 
 * No write of one site reaches the other.
-* An acknowledged write that the operator has left in some database stays in a file of that site. If
-  the cluster lacks it, a node with that file is out of service, and says why.
+* An acknowledged write that the operator has left on some disk stays in a file of that site. If the
+  cluster lacks it, the status names that, or the raftnode with that file ends and says so.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from unittest import mock
 
 from django.db import OperationalError
 
+from raftdjango.node.link.calls import Resync
+from raftdjango.node.link.client import CallFailed
 from raftdjango.node.raft import compaction
+from tests.node.members import ask
 from tests.node.nodes import command, insert, make_table
 from tests.simulated_nodes.clockwork import Violation
 from tests.simulated_nodes.cluster import Cluster
@@ -28,8 +32,8 @@ STAGING = {name: f"http://staging-{name}" for name in MEMBERS}
 STEPS = 25
 CALM_S = 30.0
 NOTE_BYTES = 4000
-SMALL_LOGS = {"LOG_COMPACT_BYTES": 50_000, "LOG_KEPT_BYTES": 100_000, "AWAY_MS": 1000}
-WARNS_OF_WRITES = "has writes that", "each have writes", "two clusters"
+SMALL_LOGS = {"LOG_COMPACT_BYTES": 30_000, "LOG_KEPT_BYTES": 60_000, "AWAY_MS": 1000}
+WARNS_OF_WRITES = "writes that the cluster has lost", "each have writes", "two clusters"
 
 
 class Accidents(Cluster):
@@ -44,6 +48,8 @@ class Accidents(Cluster):
         self.written = 0
         self.owed: set[int] = set()
         """The acknowledged writes of production, but for those that the operator has destroyed."""
+        self.in_log: dict[str, set[int]] = {name: set() for name in MEMBERS}
+        """What a machine's database had before a power cut."""
         self.of_staging: set[int] = set()
         self.copied_at = 0
         """The last write before staging was last given a disk."""
@@ -79,6 +85,7 @@ class Accidents(Cluster):
                 self.pass_time(CALM_S / 3)
                 self.start(*MEMBERS, wait=False)
             self.pass_time(2)
+            self.follow_advice()
             self.check_apart()
             self.check_kept()
 
@@ -109,7 +116,13 @@ class Accidents(Cluster):
             self[each].start()
 
     def switch_off(self, name: str) -> None:
-        self.kill(name)
+        if self.rng.random() < 0.5:
+            self.kill(name)
+        else:
+            # A machine cannot know whether the last entry that it has written was acknowledged.
+            self.in_log[name].update(sorted(self.keys_on(name))[:-1])
+            self[name].lose_power()
+            self._forget_destroyed()
 
     def take_snapshot(self, name: str) -> None:
         self.images[name].append(self[name].take_image())
@@ -117,6 +130,7 @@ class Accidents(Cluster):
     def put_back(self, name: str) -> None:
         self.kill(name)
         self[name].put_image(self.rng.choice(self.images[name]))
+        self.in_log[name].clear()
         self._forget_destroyed()
         self[name].start()
 
@@ -128,13 +142,14 @@ class Accidents(Cluster):
         self.kill(behind)
         self.pass_time(1)
         self.write(name)
-        self.kill(name)
+        self.switch_off(name)
         self.put_back(put_back)
         self[behind].start()
 
     def wipe(self, name: str) -> None:
         self.kill(name)
         self.lose_disk(name)
+        self.in_log[name].clear()
         self._forget_destroyed()
         self[name].start()
 
@@ -165,8 +180,17 @@ class Accidents(Cluster):
             self.copy_to_staging(each)
         self.pass_time(2)
 
+    def follow_advice(self) -> None:
+        """Resync the members that have lost writes, which must keep them."""
+        for name in MEMBERS:
+            if "raftctl resync" in self.status(name).get("not_ready_reason", ""):
+                self.coverage["resyncs"] += 1
+                with suppress(CallFailed):
+                    ask(self, name, Resync(), through=name)
+                self.pass_time(10)
+
     def _forget_destroyed(self) -> None:
-        self.owed &= set().union(*map(self.keys_on, MEMBERS))
+        self.owed &= set().union(*map(self.keys_on, MEMBERS), *self.in_log.values())
 
     # -- what must hold
 
@@ -196,6 +220,6 @@ class Accidents(Cluster):
             status = self.status(name)
             if status.get("ready") and self.owed - keys[name]:
                 self.coverage["the cluster has lost writes"] += 1
-                summary = status["health"]["summary"]
-                if not any(words in summary for words in WARNS_OF_WRITES):
-                    raise Violation(f"{name} lacks acknowledged writes, and says: {summary}")
+                said = [status["health"]["problems"], *(self[each].failure for each in MEMBERS)]
+                if not any(words in str(said) for words in WARNS_OF_WRITES):
+                    raise Violation(f"{name} lacks acknowledged writes, and all say: {said}")

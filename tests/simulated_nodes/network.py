@@ -229,7 +229,8 @@ class Request:
                 *_, items = (assembly.add(Batch.FromString(each).fragment) for each in cut(items))
             transport.deliver(self._identity, items)
         except PeerRefused as error:
-            answer = CallFailed(error.code, error.detail, answer, served.state.applied_index)
+            index, terms = served.state.applied_index, served.state.history.SerializeToString()
+            answer = CallFailed(error.code, error.detail, answer, index, terms)
         if not self._network.loses(receiver.name, self._sender.name):
             self._sender.after(self._network.delay_s(), self._link.on_answer, answer)
 

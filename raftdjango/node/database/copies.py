@@ -26,7 +26,7 @@ from raftdjango.node.problems import Blocks
 from raftdjango.node.tasks import every, offload
 from raftdjango.sql.integrity import may_be_damage
 from raftdjango.system_tables.schema import AppliedState, read_state
-from raftdjango.wire.peer_pb2 import CopyPart, History
+from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
     import sqlite3
@@ -46,12 +46,9 @@ class _OpenCopy(NamedTuple):
 class Copies(Part):
     """Keeps at most one copy of a group's database, until no node has asked for a while."""
 
-    def __init__(
-        self, context: Context, core: RaftCore | None, history: History | None = None
-    ) -> None:
+    def __init__(self, context: Context, core: RaftCore | None) -> None:
         """Without a `core` the copies are for replicas, which need no Raft metadata."""
         self._context, self._tasks, self._core = context, context.tasks, core
-        self._history = history
         self._path = context.folder / ("copy.for-replicas" if core is None else "copy.made")
         self._copy: _OpenCopy | None = None
         self._is_making = False
@@ -125,8 +122,7 @@ class Copies(Part):
                 raise
             head = await offload(self._write, source)
             head.meta = meta
-            if self._history is not None:
-                head.history.CopyFrom(self._history)
+            head.history.CopyFrom(self._context.history)
             self._replace(_OpenCopy(os.open(self._path, os.O_RDONLY), index, head))
         except Exception as error:
             if may_be_damage(error):

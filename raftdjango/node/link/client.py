@@ -71,7 +71,12 @@ class CallFailed(OSError):
     """A request has failed or was refused. `code` is for programs, and `detail` for people."""
 
     def __init__(
-        self, code: str, detail: str, sender: PeerIdentity | None = None, applied_index: int = 0
+        self,
+        code: str,
+        detail: str,
+        sender: PeerIdentity | None = None,
+        applied_index: int = 0,
+        terms: bytes = b"",
     ) -> None:
         super().__init__(detail)
         self.code = code
@@ -80,6 +85,8 @@ class CallFailed(OSError):
         """The node that refused, or None if the response was not signed."""
         self.applied_index = applied_index
         """That node's applied index at the time, or 0 if it did not say."""
+        self.terms = terms
+        """Its encoded `History`, which release 0.3 does not send."""
         self.is_refusal = sender is not None
         """Whether a raftnode has answered that may have the database."""
 
@@ -228,8 +235,10 @@ class SignedRequest:
         if fields.get("code") == "stale_boot":
             return None
         code, detail = str(fields.get("code", "refused")), str(fields.get("detail", "refused"))
-        index = fields.get("applied_index")
-        raise CallFailed(code, detail, envelope.sender, index if isinstance(index, int) else 0)
+        index, terms = fields.get("applied_index"), bytes.fromhex(fields.get("terms", ""))
+        raise CallFailed(
+            code, detail, envelope.sender, index if isinstance(index, int) else 0, terms
+        )
 
 
 def _parse_reply(sender: PeerIdentity, content: bytes) -> Reply:

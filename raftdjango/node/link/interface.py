@@ -59,8 +59,9 @@ class Receiver(Protocol):
     def on_gone(self, peer: NodeId) -> None:
         """Handle the loss of all connections to a peer. Most likely its process has ended."""
 
-    def on_no_member(self, applied_index: int) -> None:
+    def on_no_member(self, applied_index: int, terms: bytes) -> None:
         """Handle a peer's claim that this machine is not a member.
 
         The peer belongs to the same cluster, and has applied the log up to `applied_index`.
+        `terms` is its encoded `History`.
         """

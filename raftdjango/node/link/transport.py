@@ -366,7 +366,7 @@ class Transport:
         # If the database was lost, only the log still has the cluster id.
         mine = self.roster.identity.cluster or self.roster.identity.logged
         if refusal.code in NO_MEMBER and sender.cluster == mine:
-            self._receiver.on_no_member(refusal.applied_index)
+            self._receiver.on_no_member(refusal.applied_index, refusal.terms)
 
     def _member_id(self, name: str) -> str:
         """Return the id under which Raft knows the peer with this name."""

@@ -19,13 +19,12 @@ from typing import TYPE_CHECKING, TypeVar
 from raftcore.codec import decode_snapshot_meta
 from raftcore.errors import Malformed
 from raftcore.starting import align
-from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
+from raftdjango.applier import EnvironmentFault
 from raftdjango.entries import LEVEL, member_name
 from raftdjango.files.space import is_full
 from raftdjango.files.transfer import DamagedOnItsWay
 from raftdjango.node.compat import says_first_member
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
-from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.installing import await_copy, copy_path, download, lack_of_room
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.calls import NEED_NOT_JOIN, JoinCluster
@@ -33,8 +32,8 @@ from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NO_MEMBER, removed
 from raftdjango.node.members.versions import differences, versions
+from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.opening import open_log
-from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.node.tasks import until
 from raftdjango.wire.old_releases import OLD_PEER
 from raftdjango.wire.peer_pb2 import ClusterFacts
@@ -209,15 +208,9 @@ def continue_log(context: Context, meta: SnapshotMeta, shown_index: int) -> bool
             return True
         if log.first_index > meta.index + 1:
             return False
-        with closing(open_database(copy_path(context))) as copy:
-            try:
-                applier = Applier(copy)
-                applier.prepare()
-                applier.gate = Gate(rejections_in(log, applier.state.applied_index))
-                apply_log(applier, log, last)
-            except EnvironmentFault as fault:
-                logger.warning("The copy cannot catch up with %s: %s", context.database, fault)
-                return False
-            # Unlike closing, this raises if SQLite cannot move its whole `-wal` into the file.
-            copy.execute("PRAGMA journal_mode = DELETE")
+        try:
+            catch_up(copy_path(context), log, last)
+        except EnvironmentFault as fault:
+            logger.warning("The copy cannot catch up with %s: %s", context.database, fault)
+            return False
     return True

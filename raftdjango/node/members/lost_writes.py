@@ -4,30 +4,36 @@ That happens if disks of a majority go back in time. Each report has the sender'
 its verdict on the receiver's, since only the member that is further may know enough. Members whose
 histories differ ignore each other. The one that is left without a majority leaves service, and keeps
 its database until the operator resyncs it. Nothing is stored: the next reports show it again.
+
+The resync saves the database, and the status names that file until the operator moves it away.
 """
 
 from __future__ import annotations
 
+import glob
 import logging
-from contextlib import closing
+from contextlib import closing, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.applier import copy_database, open_snapshot
+from raftdjango.applier import copy_database, open_snapshot, remove_database
+from raftdjango.applier.restoring import FileMissing
+from raftdjango.conf import database_option
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.files.durable import replacing
 from raftdjango.node.context import Part
 from raftdjango.node.link.calls import Declined, Resync
 from raftdjango.node.members.successor import survey
 from raftdjango.node.problems import Kind
-from raftdjango.node.raft.history import first_difference
+from raftdjango.node.raft.catching_up import catch_up
+from raftdjango.node.raft.history import decode, first_difference, how_to_bring_back
 from raftdjango.node.raft.marks import note_lost_entries
 from raftdjango.node.tasks import offload
 from raftdjango.wire.peer_pb2 import History, MemberReport
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
+    from raftcore.storage.protocol import LogStore
     from raftdjango.node.context import Handlers
     from raftdjango.node.members.majority import MemberComparer
     from raftdjango.node.raft.state import GroupState
@@ -45,6 +51,8 @@ class LostWrites(Part):
     def __init__(self, state: GroupState, comparer: MemberComparer) -> None:
         self._state, self._comparer = state, comparer
         self._is_saving = False
+        self._kept = _kept_beside(state.database)
+        state.problems.watch(Kind.KEPT_WRITES, self._describe_kept)
 
     def handlers(self) -> Handlers:
         return {Resync: self._on_resync}
@@ -114,14 +122,10 @@ class LostWrites(Part):
 
     def _leave_service(self, more: str = "") -> None:
         state = self._state
-        alias = "" if state.name == "default" else "--database ALIAS "
         state.problems[Kind.LOST_WRITES] = (
             f"it has writes that the cluster has lost, from entry {min(self._differing().values())} "
-            f"on{more}. Do not wipe it. Save them on {state.machine}: manage.py raftctl backup "
-            f"{alias}FILE. On another member, bring back the missing rows of each table: manage.py "
-            f"raftctl restore {alias}FILE --missing-rows TABLE. Rows that were changed or deleted, or whose "
-            "keys were used again, stay as the cluster has them, so keep FILE. Then: manage.py "
-            f"raftctl resync {alias}{state.machine}"
+            f"on{more}. Do not wipe it. Have it keep them in a file, from which they can be brought "
+            f"back: manage.py raftctl resync {database_option(state.name)}{state.machine}"
         )
 
     async def _save_and_resync(self) -> None:
@@ -129,31 +133,42 @@ class LostWrites(Part):
         state = self._state
         kept = _place_for(state.database, state.opened.applier.state)
         try:
-            await offload(_save, state.database, kept)
+            await offload(_save, state.database, kept, state.opened.store)
             note_lost_entries(state.folder)
         except Exception as error:
             self._is_saving = False
             self._leave_service(f", and is not resynced because {kept} cannot be written ({error})")
         else:
-            logger.warning(
-                "Group %s: the database with the lost writes is in %s.", state.name, kept
-            )
             state.reopen()
 
+    def _describe_kept(self) -> str:
+        state = self._state
+        if not (kept := next(filter(Path.exists, self._kept), None)):
+            return ""
+        return (
+            f"{state.machine} has kept writes that the cluster has lost, in {kept}. On "
+            f"{state.machine}: {how_to_bring_back(state.name, str(kept))} Then move the file to "
+            "another folder."
+        )
 
-def keep_if_lost(database: Path, terms: bytes) -> Path | None:
+
+def keep_if_lost(database: Path, terms: bytes, *, has_joined: bool) -> None:
     """Save a database whose last entry is not among the `terms` of the copy that will replace it.
 
-    A node that heals has no group, so no report has told it. This blocks.
+    A node that heals has no group, so no report has told it. If it `has_joined` for this copy, the
+    copy has all that was committed before. This blocks.
     """
-    applied, _ = survey(database)
+    (applied, _), theirs = survey(database), decode(terms)
     mine = History(last_index=applied.applied_index)
     mine.terms.add(index=applied.applied_index, term=applied.applied_term)
-    if not first_difference(mine, History.FromString(terms)):
-        return None
-    if not (kept := _place_for(database, applied)).exists():
+    is_further = has_joined and 0 < theirs.last_index < mine.last_index
+    kept = _place_for(database, applied)
+    if (is_further or first_difference(mine, theirs)) and not kept.exists():
         _save(database, kept)
-    return kept
+
+
+def _kept_beside(database: Path) -> list[Path]:
+    return sorted(database.parent.glob(f"{glob.escape(database.name)}.lost-writes-*[0-9]"))
 
 
 def _place_for(database: Path, applied: AppliedState) -> Path:
@@ -161,9 +176,14 @@ def _place_for(database: Path, applied: AppliedState) -> Path:
     return database.with_name(f"{database.name}.{end}")
 
 
-def _save(database: Path, kept: Path) -> None:
+def _save(database: Path, kept: Path, log: LogStore | None = None) -> None:
+    """Copy the database, with the rest of the log: any of its entries may have been acknowledged."""
     with replacing(kept, kept.with_name(f"{kept.name}.part")) as part:
-        part.unlink(missing_ok=True)
-        part.touch(0o600)
+        remove_database(part)
         with closing(open_snapshot(database)) as source:
             copy_database(source, part, progress=lambda done, total: None)
+        if log is not None:
+            # The rows before a restore are the ones to keep.
+            with suppress(FileMissing):
+                catch_up(part, log, log.last_index)
+    logger.critical("%s has writes that the cluster has lost. They are kept in %s.", database, kept)

@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import connect_read_only
+from raftdjango.conf import database_option
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import names
 from raftdjango.sql.virtual_tables import virtual_tables
@@ -134,7 +135,7 @@ def describe_leaderless(staying: ClusterFacts, other: ClusterFacts, group: str) 
 
 
 def _file(group: str) -> str:
-    return "FILE" if group == "default" else "--database ALIAS FILE"
+    return f"{database_option(group)}FILE"
 
 
 def _name(facts: ClusterFacts) -> str:

@@ -7,6 +7,7 @@ itself, so the index and the time at which each term began are enough to notice 
 
 from __future__ import annotations
 
+import shlex
 from bisect import bisect_right
 from contextlib import suppress
 from operator import attrgetter
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
+from raftdjango.conf import database_option
 from raftdjango.files.durable import write_atomically
 from raftdjango.wire.peer_pb2 import History
 
@@ -31,8 +33,8 @@ TERMS_MAX = 10_000
 def read_history(group_dir: Path, log: LogReader, applied_index: int) -> History:
     """Return the history up to the applied index, from the saved terms and then from the log."""
     history, saved = History(), History()
-    with suppress(OSError, DecodeError):
-        saved = History.FromString((group_dir / FILE).read_bytes())
+    with suppress(OSError):
+        saved = decode((group_dir / FILE).read_bytes())
     if saved.terms and saved.last_index >= log.first_index - 1:
         history.last_index = log.first_index - 1
         history.terms.extend(each for each in saved.terms if each.index < log.first_index)
@@ -45,6 +47,14 @@ def read_history(group_dir: Path, log: LogReader, applied_index: int) -> History
         index = bisect_right(range(applied_index + 1), log.term(index), lo=index, key=log.term)
     history.last_index = applied_index
     return history
+
+
+def decode(encoded: bytes) -> History:
+    """Return a history that was saved or sent. One that is damaged says nothing."""
+    try:
+        return History.FromString(encoded)
+    except DecodeError:
+        return History()
 
 
 def extend(history: History, entries: Sequence[Entry]) -> None:
@@ -79,3 +89,12 @@ def first_difference(one: History, other: History) -> int:
         if mine.term != theirs.term or (mine.time_ms and theirs.time_ms and mine != theirs):
             return index
     return 0
+
+
+def how_to_bring_back(group: str, file: str) -> str:
+    """Return the advice for a file with writes that the cluster has lost."""
+    return (
+        "Bring the missing rows of each table back: manage.py raftctl restore "
+        f"{database_option(group)}{shlex.quote(file)} --missing-rows TABLE. Rows that were changed "
+        "or deleted, or whose keys were used again, stay as the cluster has them."
+    )

@@ -12,9 +12,9 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from raftcore.effects import RoleChanged
+from raftcore.effects import Persist, RoleChanged
 from raftcore.messages import AppendEntries, Message
-from raftcore.types import Role
+from raftcore.types import HardState, Role
 from raftdjango.entries import member_name
 from raftdjango.node.compat import DISK_HANGS, NO_LEADER
 from raftdjango.node.context import Part
@@ -43,7 +43,6 @@ from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberReport
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftcore.effects import Persist
     from raftcore.types import Entry
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.database.local import LocalDatabase
@@ -86,6 +85,7 @@ class Replication(Part):
         self._state, self._applier, self._owner = state, database.runner, owner
         self._events = asyncio.get_running_loop()
         opened = state.opened
+        self._hard_state = opened.store.hard_state
         state.transport = Transport(
             state.settings, state.roster, self, turns=turns, level=state.level
         )
@@ -174,7 +174,11 @@ class Replication(Part):
 
     def _persist(self, effect: Persist) -> None:
         self._owner.on_persist(effect.entries)
-        self.log.put(effect)
+        # Each write notes the commit index. After a power cut, the database may lack entries that
+        # were acknowledged, and no leader must take those for uncommitted: see lost_writes.py.
+        was = self._hard_state = effect.hard_state or self._hard_state
+        state = HardState(was.current_term, was.voted_for, self._state.core.commit_index)
+        self.log.put(Persist(state, effect.entries, effect.ticket))
 
     def _apply(self, entries: tuple[Entry, ...]) -> None:
         history.extend(self._state.history, entries)
@@ -264,12 +268,20 @@ class Replication(Part):
         record = self._state.peers[peer]
         record.gone_at = record.gone_at or self._state.now()
 
-    def on_no_member(self, applied_index: int) -> None:
+    def on_no_member(self, applied_index: int, terms: bytes) -> None:
         # The identity file names the cluster even if the database was lost. A node that has a
         # leader is a member that is still catching up, and a peer that is behind knows nothing.
         state = self._state
         was_member = state.opened.identity.cluster_id and state.leader is None
-        if was_member and applied_index >= state.applied_index:
+        if not was_member:
+            return
+        if index := history.first_difference(state.history, history.decode(terms)):
+            state.process.fail(
+                f"{state.roster.removed} Keep {state.database} with its -wal file: it has writes "
+                f"that the cluster has lost, from entry {index} on. "
+                + history.how_to_bring_back(state.name, "FILE")
+            )
+        elif applied_index >= state.applied_index:
             state.process.fail(state.roster.removed)
 
     def _on_forward(self, sender: str, item: Forward) -> None:

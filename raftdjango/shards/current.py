@@ -1,13 +1,11 @@
 """Tracks the current shard.
 
 A context variable holds it, so it follows the code into the threads and tasks of asgiref and
-asyncio.
+asyncio. A generator has no context of its own, so a block that yields stays open for its caller.
 """
 
 from __future__ import annotations
 
-import inspect
-import sys
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
@@ -18,19 +16,11 @@ from raftdjango.conf import is_shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from types import FrameType
 
 
 class _Choice(NamedTuple):
     owner: object
     alias: str | None
-    generators: list[FrameType]
-    """The generators in which the choice was made."""
-
-    def waiting_generator(self) -> str:
-        """Return the name of a generator that has yielded inside the block, or ""."""
-        # A generator has a caller only while it runs.
-        return next((each.f_code.co_name for each in self.generators if not each.f_back), "")
 
 
 _entered: ContextVar[tuple[_Choice, ...]] = ContextVar("raftdjango_shards", default=())
@@ -38,23 +28,13 @@ _entered: ContextVar[tuple[_Choice, ...]] = ContextVar("raftdjango_shards", defa
 
 
 class NoShardChosen(RuntimeError):
-    """Code needs the current shard, and there is none, or it is in doubt."""
+    """Code needs the current shard, and there is none."""
 
 
 def chosen() -> str | None:
-    """Return the alias of the current shard, or None. Raise `NoShardChosen` if it is in doubt."""
-    if not (entered := _entered.get()):
-        return None
-    alias = entered[-1].alias
-    if generator := entered[-1].waiting_generator():
-        own = next((each.alias for each in reversed(entered) if not each.waiting_generator()), None)
-        if own not in {None, alias}:
-            raise NoShardChosen(
-                f"This code has chosen {own!r}, but the generator {generator}() has yielded inside "
-                f"a block that chose {alias!r}. Let it yield outside of `with shard(key)`, from a "
-                "queryset with .using(alias)."
-            )
-    return alias
+    """Return the alias of the current shard, or None."""
+    entered = _entered.get()
+    return entered[-1].alias if entered else None
 
 
 def current_shard() -> str:
@@ -85,16 +65,7 @@ def known(alias: str) -> str:
 
 def enter(alias: str | None, owner: object) -> None:
     """Make a shard, or none, the current one until `leave(owner)`."""
-    _entered.set((*_entered.get(), _Choice(owner, alias, list(_running_generators()))))
-
-
-def _running_generators() -> Iterator[FrameType]:
-    """Yield the generators among the callers, except context managers, which are meant to yield."""
-    frame = sys._getframe(1)
-    while caller := frame.f_back:
-        if frame.f_code.co_flags & inspect.CO_GENERATOR and caller.f_code.co_name != "__enter__":
-            yield frame
-        frame = caller
+    _entered.set((*_entered.get(), _Choice(owner, alias)))
 
 
 def leave(owner: object) -> None:

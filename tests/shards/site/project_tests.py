@@ -87,37 +87,31 @@ class Routing(TestCase):
             self.assertRaises(NoShardChosen, self.client.post, "/order")
         assert counts() == [0, 0]
 
-    def test_a_generator_does_not_take_its_caller_to_another_shard(self) -> None:
-        def shards_of(key: str) -> Iterator[str]:
-            with shard(key):
-                yield current_shard()
-                yield current_shard()
-
+    def test_the_innermost_open_block_chooses(self) -> None:
         @contextmanager
         def manager(key: str) -> Iterator[None]:
             with shard(key):
                 yield
 
-        def through_a_manager(key: str) -> Iterator[str]:
+        def fixture(key: str) -> Iterator[str]:
             with manager(key):
                 yield current_shard()
 
-        with shard("a"):
-            for generator in (shards_of, through_a_manager):
-                for alias in generator("b"):
-                    assert alias == "shard_1"
-                    self.assertRaisesMessage(
-                        NoShardChosen, f"{generator.__name__}() has yielded", Order.objects.create
-                    )
-            for _ in shards_of("a"):
-                Order.objects.create()
+        def as_the_manual_says(key: str) -> Iterator[Currency]:
+            with shard(key) as database:
+                pass
+            yield from Currency.objects.using(database)
+
+        with shard("a") as outer:
             with manager("b"):
-                Order.objects.create()
-        with closing(shards_of("a")) as first, closing(shards_of("b")) as second:
-            self.assertRaises(NoShardChosen, list, zip(first, second, strict=True))
-        with closing(shards_of("b")) as fixture:
-            assert next(fixture) == current_shard()
-        assert counts() == [2, 1]
+                assert current_shard() == "shard_1"
+            for currency in as_the_manual_says("b"):
+                assert (currency._state.db, current_shard()) == ("shard_1", outer)
+        with closing(fixture("a")) as first, closing(fixture("b")) as second:
+            assert (next(first), next(second)) == ("shard_0", "shard_1")
+            first.close()
+            assert current_shard() == "shard_1"
+        self.assertRaises(NoShardChosen, current_shard)
 
     def test_an_unknown_key_need_not_get_a_shard(self) -> None:
         self.assertRaises(UnknownShardKey, shard("a", create=False).__enter__)

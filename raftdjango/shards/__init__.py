@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.shards.databases import all_shards, shard_databases
 
 if TYPE_CHECKING:
+    from raftdjango.shards.admin_middleware import AdminShardMiddleware
     from raftdjango.shards.current import NoShardChosen, current_shard
     from raftdjango.shards.keys import UnknownShardKey, shard
     from raftdjango.shards.middleware import ShardMiddleware
     from raftdjango.shards.router import ShardRouter
 
 __all__ = [
+    "AdminShardMiddleware",
     "NoShardChosen",
     "ShardMiddleware",
     "ShardRouter",
@@ -25,6 +27,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "AdminShardMiddleware": "admin_middleware",
     "NoShardChosen": "current",
     "current_shard": "current",
     "UnknownShardKey": "keys",

@@ -11,5 +11,7 @@ class ShardsConfig(AppConfig):
 
     def ready(self) -> None:
         from raftdjango.shards.lookups import register_lookups
+        from raftdjango.shards.patches import patch_django
 
         register_lookups()
+        patch_django()

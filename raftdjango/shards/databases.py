@@ -56,3 +56,9 @@ def is_sharded(model: type[Model]) -> bool:
     # The model of Django's database cache has only a part of the usual options.
     concrete = getattr(model._meta, "concrete_model", None) or model
     return concrete._meta.app_label in sharded_apps()
+
+
+def crosses(field: Any) -> bool:
+    """Return whether a field or a reverse relation links a sharded model and one that is not."""
+    other = field.related_model
+    return isinstance(other, type) and is_sharded(field.model) != is_sharded(other)

@@ -34,18 +34,21 @@ class ShardMiddleware:
             "Put a subclass of ShardMiddleware into MIDDLEWARE, with a method get_key(request)."
         )
 
+    def _key_of(self, request: HttpRequest) -> str | int | UUID | None:
+        return self.get_key(request)
+
     def __call__(self, request: HttpRequest) -> Any:
         """Get the response inside the shard of the request's key."""
         if self._async:
             return self._call_async(request)
-        if (key := self.get_key(request)) is None:
+        if (key := self._key_of(request)) is None:
             with inside(None):  # An earlier request's generator may have left one in this thread.
                 return self.get_response(request)
         with shard(key):
             return self.get_response(request)
 
     async def _call_async(self, request: HttpRequest) -> Any:
-        if (key := await sync_to_async(self.get_key)(request)) is None:
+        if (key := await sync_to_async(self._key_of)(request)) is None:
             with inside(None):
                 return await self.get_response(request)
         async with shard(key):

@@ -7,12 +7,14 @@ reading it, and never see another write.
 from __future__ import annotations
 
 import os
+import sqlite3
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from django.db.utils import DatabaseErrorWrapper
 
+from raftdjango.backends.sqlite3.shard_limits import explain_missing_table
 from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import local_state
 from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
@@ -23,7 +25,6 @@ from raftdjango.files.modes import create_private
 from raftdjango.sql.integrity import may_be_damage
 
 if TYPE_CHECKING:
-    import sqlite3
     from types import TracebackType
 
 TRUSTED_S = 0.001
@@ -110,4 +111,8 @@ class DamageReporter(DatabaseErrorWrapper):
         if error is not None:
             if may_be_damage(error):
                 report_damage(get_settings().group_dir(group_of(self.wrapper.alias)))
+            if isinstance(error, sqlite3.OperationalError) and (
+                why := explain_missing_table(str(error), self.wrapper.alias)
+            ):
+                error.args = (why,)
             super().__exit__(kind, error, traceback)

@@ -10,9 +10,12 @@ from __future__ import annotations
 from numbers import Number
 from typing import TYPE_CHECKING, Any
 
+from django.apps import apps
+from django.conf import settings
+from django.db import router
 from django.db.models import Model
 
-from raftdjango.conf import is_shard
+from raftdjango.conf import SHARDED_APPS, is_shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -45,7 +48,8 @@ def check_homes(homes: dict[str, str], alias: str) -> None:
 
 def check_insert(query: Any, alias: str) -> None:
     """Refuse rows that refer to another shard's objects, or have a key in another's range."""
-    for field in query.fields:
+    generic = [each for each in query.get_meta().private_fields if each.many_to_one]
+    for field in (*query.fields, *generic):
         if field.is_relation:
             check_homes(homes_of(field.get_cached_value(each, None) for each in query.objs), alias)
         elif field is field.model._meta.auto_field:
@@ -71,3 +75,27 @@ def _check_key(field: Any, given: Any, alias: str) -> None:
             f"{field.model._meta.label} with the key {key} would be among those of another shard. "
             "Leave the key to the shard, or give the model a primary key that is not automatic."
         )
+
+
+def explain_missing_table(message: str, alias: str) -> str:
+    """Return what to say in place of SQLite's "no such table", or "" if shards play no part."""
+    table = message.removeprefix("no such table: ").removeprefix("main.")
+    databases: Any = settings.DATABASES.values()
+    sharded = {label for each in databases for label in each.get(SHARDED_APPS, ())}
+    if table == message or not sharded or not apps.models_ready:
+        return ""
+    models = apps.get_models(include_auto_created=True)
+    model = next((m for m in models if m._meta.db_table == table and not m._meta.proxy), None)
+    if model is None:
+        return ""
+    if is_shard(alias) and router.allow_migrate_model(alias, model):
+        return f"{message}. The shard {alias!r} lacks a migration. Run: manage.py migrate"
+    is_sharded = model._meta.app_label in sharded
+    if is_sharded == is_shard(alias):
+        return ""
+    where = "sharded" if is_sharded else "not sharded"
+    return (
+        f"This query runs in {alias!r}, and needs {model._meta.label}, which is {where}. Joins, "
+        "subqueries, constraints and using() do not reach between a shard and another database. "
+        "Query that model by itself, and pass on a list of its keys, or use prefetch_related()."
+    )

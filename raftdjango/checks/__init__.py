@@ -11,22 +11,27 @@ from __future__ import annotations
 
 from raftdjango.checks.archive import check_archive
 from raftdjango.checks.databases import check_contents, check_databases
+from raftdjango.checks.dbbackup import check_dbbackup
 from raftdjango.checks.folders import check_folders
 from raftdjango.checks.middleware import check_middleware
 from raftdjango.checks.security import check_deployment, check_secret
 from raftdjango.checks.settings import check_settings
-from raftdjango.checks.shards import check_shards
+from raftdjango.checks.sharded_admin import check_sharded_admin
+from raftdjango.checks.shards import check_left_tables, check_shards
 from raftdjango.checks.storages import check_storages
 
 __all__ = [
     "check_archive",
     "check_contents",
     "check_databases",
+    "check_dbbackup",
     "check_deployment",
     "check_folders",
+    "check_left_tables",
     "check_middleware",
     "check_secret",
     "check_settings",
+    "check_sharded_admin",
     "check_shards",
     "check_storages",
 ]

@@ -16,15 +16,19 @@ if TYPE_CHECKING:
 BACKEND = "raftdjango.storage.ReplicatedStorage"
 
 
-@register(Tags.compatibility)
-def check_storages(**kwargs: Any) -> list[CheckMessage]:
-    """Report the storages whose database is missing or not replicated."""
+def databases_of_storages() -> dict[str, str]:
+    """Return the database of each `ReplicatedStorage`, by its alias in `STORAGES`."""
     storages: dict[str, Any] = settings.STORAGES
-    databases = {
+    return {
         alias: (config.get("OPTIONS") or {}).get("database", "files")
         for alias, config in storages.items()
         if config.get("BACKEND") == BACKEND
     }
+
+
+@register(Tags.compatibility)
+def check_storages(**kwargs: Any) -> list[CheckMessage]:
+    """Report the storages whose database is missing or not replicated."""
     return [
         error(
             "E031",
@@ -33,6 +37,6 @@ def check_storages(**kwargs: Any) -> list[CheckMessage]:
             f'Add: DATABASES["{database}"] = {{"ENGINE": "{ENGINE}", "NAME": BASE_DIR / '
             f'"{database}.sqlite3"}}',
         )
-        for alias, database in databases.items()
+        for alias, database in databases_of_storages().items()
         if database not in replicated_aliases()
     ]

@@ -58,7 +58,9 @@ def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
     assert done.stdout.splitlines() == ["id|text", "1|kept"]
     assert done.stderr.splitlines() == [
         "This shell is read-only and shows this machine's database: writes go through Django "
-        "(manage.py shell)."
+        "(manage.py shell).",
+        "It has only 'default'. For another database, run for instance: manage.py dbshell "
+        "--database files",
     ]
 
 

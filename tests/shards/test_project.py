@@ -13,3 +13,10 @@ def test_the_tests_of_a_project_with_shards(tmp_path: Path) -> None:
         done = machine.manage("n1", "test", "tests.shards.site.project_tests", timeout_s=300)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Ran 19 tests" in done.stderr
+
+
+def test_ordinary_django_with_shards(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, django_settings="tests.shards.store.settings") as machine:
+        done = machine.manage("n1", "test", "tests.shards.store.project_tests", timeout_s=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Ran 14 tests" in done.stderr

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import client
 
+from raftdjango.conf import replicated_aliases
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -37,5 +39,10 @@ class DatabaseClient(client.DatabaseClient):
         if shutil.which(self.executable_name):
             # Standard output may be a pipe that expects rows.
             sys.stderr.write(NOTICE)
+            if others := [each for each in replicated_aliases() if each != self.connection.alias]:
+                sys.stderr.write(
+                    f"It has only {self.connection.alias!r}. For another database, run for "
+                    f"instance: manage.py dbshell --database {others[-1]}\n"
+                )
             sys.stderr.flush()
         super().runshell(parameters)

@@ -8,11 +8,20 @@ from django.core.management.commands import dumpdata
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.conf import replicated_aliases
+from raftdjango.management.uploaded_files import file_databases, refuse_if_only_files
 from raftdjango.routers import ReplicatedRouter
+from raftdjango.shards.commands import OneDatabaseCommand
+from raftdjango.shards.databases import sharded_apps
+
+FOR_FILES = "To copy them, run: manage.py raftfiles export FOLDER"
+FOR_SHARDS = (
+    "Dump shard_keys and each shard with --database, or save the whole site: "
+    "manage.py raftctl backup FOLDER --all"
+)
 
 
-class Command(dumpdata.Command):
-    """Django's command, with two differences.
+class Command(OneDatabaseCommand, dumpdata.Command):
+    """Django's command, which says what it leaves out, and has two more differences.
 
     A full dump leaves out the app `raftdjango`: its tables hold the state of the cluster, not the
     project's data, and cannot be loaded anywhere. Its model `Cluster` has no table at all.
@@ -26,6 +35,12 @@ class Command(dumpdata.Command):
         excluded = "raftdjango.Cluster" if app_labels else "raftdjango"
         options["exclude"] = [*(options.get("exclude") or ()), excluded]
         database = options["database"]
+        refuse_if_only_files(database, FOR_FILES)
+        if file_databases() and not (app_labels or self.is_named):
+            self.note(f"This leaves out the uploaded files. {FOR_FILES}")
+        wanted = {label.partition(".")[0] for label in app_labels} or set(sharded_apps())
+        if wanted.intersection(sharded_apps()).difference(options["exclude"]):
+            self.for_shards = FOR_SHARDS
         is_live = database in {DEFAULT_DB_ALIAS, *replicated_aliases()}
         ReplicatedRouter.dumped_alias = "" if is_live else database
         try:

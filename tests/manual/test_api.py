@@ -24,7 +24,10 @@ PARTLY_PUBLIC = {
     *("ReplicatedRouter", "ResultBackend", "Scheduler", "ShardRouter"),
 }
 """Classes that also have internal members without an underscore. The page lists the others."""
-FOR_DJANGO = {"Meta", "async_capable", "process_exception", "process_view", "sync_capable"}
+FOR_DJANGO = {
+    *("Meta", "async_capable", "sync_capable"),
+    *("process_exception", "process_template_response", "process_view"),
+}
 """Members that only Django uses."""
 
 Names = dict[str, str]

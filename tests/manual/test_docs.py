@@ -53,7 +53,6 @@ def test_every_exception() -> None:
 
 def test_every_command() -> None:
     ours = {p.stem for p in (ROOT / "raftdjango/management/commands").glob("[a-z]*.py")}
-    ours.remove("flush")  # It differs from Django's in tests alone.
     assert set(sections("ref/commands.md", "##")) == ours | {"dbshell"}
     text = (DOCS / "ref/commands.md").read_text()
     for path in (ROOT / "demo_site/booking/management/commands").glob("[a-z]*.py"):

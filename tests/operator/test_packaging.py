@@ -84,6 +84,7 @@ def test_wheel_has_the_packages_with_their_files_and_nothing_else(dist: Path) ->
     for name in (
         "raftdjango/py.typed",
         "raftdjango/templates/admin/raftdjango/cluster.html",
+        "raftdjango/shards/templates/raftdjango_shards/menu.html",
         "raftdjango/static/raftdjango/cluster.css",
         "raftdjango/monitoring/alerts.yml",
         "raftdjango/monitoring/dashboard.json",

@@ -41,6 +41,7 @@ class Bucket:
                 f'"{database}.sqlite3"}}'
             )
         self.database = database
+        self.name = name
         self.tables = FileTables(database, name)
         self._size_max = size_max
 

@@ -30,6 +30,7 @@ CLEARED_PIECES_MAX = 32
 LIST_ROWS = 1000
 AFTER_SLASH = "0"
 """The next character. `folder + AFTER_SLASH` sorts just after all names in that folder."""
+FILES, PIECES, UNUSED = "raft_file", "raft_file_piece", "raft_file_unused"
 SCHEMA = (
     """CREATE TABLE IF NOT EXISTS raft_file_piece (
         content text NOT NULL, start integer NOT NULL, data blob NOT NULL,
@@ -226,6 +227,11 @@ class FileTables:
                 self._change(sql, content)
                 return
             self._unlist(content)
+
+
+def shown_name(bucket: str, name: str) -> str:
+    """Return what commands call a file."""
+    return name if bucket == "default" else f"{name} (bucket {bucket})"
 
 
 def now() -> float:

@@ -1,7 +1,8 @@
 """Finds the links between tables: SQLite's foreign keys, and what Django's models add to them.
 
 Django carries out `on_delete` itself, so the schema does not say what a link does. And some links
-are not in the schema at all: generic relations, and foreign keys with `db_constraint=False`.
+are not in the schema at all: generic relations, foreign keys with `db_constraint=False`, and the
+pieces of an uploaded file.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from django.db import models
 
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, foreign_keys, has_table, unique_indexes
+from raftdjango.storage.tables import FILES, PIECES
 
 if TYPE_CHECKING:
     import sqlite3
@@ -73,6 +75,9 @@ class Link(NamedTuple):
         )
 
 
+FILE_LINK = Link(
+    PIECES, ("content",), FILES, ("content",), Kind.DEPENDENT, ("{}",), is_enforced=False
+)
 _ACTIONS = {"SET NULL": Kind.SET_NULL, "SET DEFAULT": Kind.SET_OTHER}
 
 
@@ -98,7 +103,7 @@ def find_links(connection: sqlite3.Connection, tables: Mapping[str, TableDefinit
             found[place] = link
     return [
         link
-        for link in (*found.values(), *_generic_links(connection))
+        for link in (*found.values(), *_generic_links(connection), FILE_LINK)
         if _has(tables.get(link.child), link.columns)
         and _has(tables.get(link.parent), link.parent_columns)
     ]

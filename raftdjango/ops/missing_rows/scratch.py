@@ -12,6 +12,7 @@ from raftdjango.applier import copy_database, editing_copy, open_snapshot
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.ops.adopt import copy_file
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.missing_rows.files import file_notes
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
 from raftdjango.ops.missing_rows.plan import Plan
@@ -37,8 +38,12 @@ def planned(
     confirm_migrations: Callable[[list[str]], None],
     trust_migrations: bool,
     progress: Progress,
+    moment_ms: int | None = None,
 ) -> Iterator[Plan]:
-    """Yield the plan for the rows that the backup `source` has. Files are made in `folder`."""
+    """Yield the plan for the rows that the backup `source` has. Files are made in `folder`.
+
+    `moment_ms` is the time of those rows, by default that at which `source` was written.
+    """
     old, now = folder / "old.sqlite3", folder / "now.sqlite3"
     copy_file(source, old, progress)
     check_is_of_shard(live.alias, old)
@@ -52,6 +57,9 @@ def planned(
             scratch.execute("ATTACH ? AS old", (str(old),))
             plan = Plan(scratch, tables)
             check_effects(effects, plan, is_trusted=trust_migrations)
+            plan.notes += file_notes(
+                plan, live.alias, moment_ms or int(source.stat().st_mtime * 1000)
+            )
             yield plan
     except (sqlite3.Error, OSError) as error:
         raise CommandRefused(

@@ -16,10 +16,11 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.missing_rows.gone import ABOVE, COMING, NUMBER, WRITTEN, Step, column_list
-from raftdjango.ops.missing_rows.links import Kind
+from raftdjango.ops.missing_rows.links import FILE_LINK, Kind
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import RawText, read_any_text
 from raftdjango.sql.schema import has_table
+from raftdjango.storage.tables import FILES, PIECES
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
@@ -61,9 +62,13 @@ class RowWriter:
         self._plan = plan
         self._gone = plan.gone
         self._scratch: sqlite3.Connection = plan.gone.connection
-        self._tables = [name for name in plan.gone.compared if plan.gone.count(name, COMING)]
+        tables = [name for name in plan.gone.compared if plan.gone.count(name, COMING)]
+        # A file appears whole or not at all, so it comes after its pieces, however many they are.
+        self._tables = sorted(tables, key=lambda name: name == FILES)
         self._links = [
-            each for each in plan.links if {each.child, each.parent} <= set(self._tables)
+            each
+            for each in plan.links
+            if {each.child, each.parent} <= set(tables) and each is not FILE_LINK
         ]
         self._to_parents = [Step(link, to_children=False) for link in self._links]
         self._total = sum(each.restored for each in plan.tables)
@@ -224,6 +229,9 @@ class RowWriter:
             # What the site has written to an ancestor in the meantime must stay.
             untouched = [(table, _unaltered(cursor, table, rows)) for table, rows in ancestors]
             count = sum(_insert(cursor, table, rows) for table, rows in inserts)
+            for table, rows in inserts:
+                if table.name == FILES:
+                    _check_whole(cursor, table, rows)
             relinked = sum(_execute(cursor, sql, rows) for sql, rows in relinks)
             altered = _undo_triggers(cursor, inserts + untouched) if self._plan.triggers else 0
         done = self.done
@@ -264,6 +272,16 @@ def _insert(cursor: Any, table: TableDefinition, rows: Rows) -> int:
     if _execute(cursor, sql, rows) != len(rows):
         raise DatabaseError(gettext("a trigger ignores rows of %(table)s") % {"table": table.name})
     return len(rows)
+
+
+def _check_whole(cursor: Any, files: TableDefinition, rows: Rows) -> None:
+    """Refuse files that lack a piece. Those of a deleted file may be cleared after the plan."""
+    sql = f"SELECT total(length(data)) FROM {PIECES} WHERE content = %s"
+    for file in (dict(zip(files.column_names, row, strict=True)) for row in rows):
+        if cursor.execute(sql, [file["content"]]).fetchall() != [(file["size"],)]:
+            raise DatabaseError(
+                gettext("pieces of the file %(name)s were cleared in the meantime") % file
+            )
 
 
 def _undo_triggers(cursor: Any, inserts: Sequence[tuple[TableDefinition, Rows]]) -> int:

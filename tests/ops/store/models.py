@@ -66,5 +66,9 @@ class Ticket(Base):
     order = models.ForeignKey(Order, models.SET_NULL, null=True)
 
 
+class Scan(Base):
+    file = models.FileField()
+
+
 class Visit(Base):
     order = models.ForeignKey(Order, models.SET_DEFAULT, null=True, default=None)

@@ -65,6 +65,7 @@ class Key(Endpoint):
 
     renderer_classes = (TextRenderer, JSONRenderer)
     http_method_names = ["get", "head", "post", "put", "delete"]
+    parameters = {"GET": ["consistent"], "PUT": ["ttl"], "POST": ["ttl"]}
 
     def get(self, request: Request, key: str) -> Response:
         with linearizable() if _options(request, key)["consistent"] else local():
@@ -111,6 +112,8 @@ def _compare_and_set(request: Request, key: str, new: Pair | None) -> Pair | Non
 
 class Watch(Endpoint):
     """Lists the keys with a prefix. With `after`, it first waits until one of them changes."""
+
+    parameters = {"GET": ["after", "wait"]}
 
     def get(self, request: Request, prefix: str = "") -> Response:
         options, seen = _options(request, prefix), 0

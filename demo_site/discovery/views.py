@@ -9,7 +9,7 @@ from django.utils import timezone
 from rest_framework import exceptions, serializers
 from rest_framework.response import Response
 
-from demo_site.api import Endpoint, validated
+from demo_site.api import Endpoint, Strict, validated
 from demo_site.discovery.models import Instance
 from raftdjango.transaction import atomic_retry
 
@@ -24,7 +24,7 @@ class Names(serializers.ModelSerializer[Instance]):
         validators = ()  # A name that is registered already is renewed.
 
 
-class Lease(serializers.ModelSerializer[Instance]):
+class Lease(Strict, serializers.ModelSerializer[Instance]):
     ttl = serializers.IntegerField(min_value=1, max_value=86400, default=30, write_only=True)
 
     class Meta:

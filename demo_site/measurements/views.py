@@ -13,7 +13,7 @@ from django.utils import timezone
 from rest_framework import exceptions, serializers
 from rest_framework.response import Response
 
-from demo_site.api import Endpoint, validated
+from demo_site.api import Endpoint, Strict, validated
 from demo_site.measurements.models import Point, Series
 from raftdjango.consistency import linearizable
 from raftdjango.shards import UnknownShardKey, current_shard, shard
@@ -36,16 +36,23 @@ class Names(serializers.Serializer[Any]):
     batch = serializers.SlugField(max_length=100, required=False)
 
 
-class Retention(serializers.ModelSerializer[Series]):
+class Retention(Strict, serializers.ModelSerializer[Series]):
     class Meta:
         model = Series
         fields = ("keep_days",)
         extra_kwargs = {"keep_days": {"required": True}}
 
 
-class NewPoint(serializers.Serializer[Any]):
+class Number(serializers.FloatField):
+    def to_internal_value(self, data: Any) -> float:
+        if isinstance(data, bool):  # Its base would take true for 1.
+            self.fail("invalid")
+        return super().to_internal_value(data)
+
+
+class NewPoint(Strict):
     time = serializers.DateTimeField(default=timezone.now)
-    value = serializers.FloatField(default=None, allow_null=True)
+    value = Number(default=None, allow_null=True)
     properties = serializers.DictField(child=serializers.CharField(max_length=200), default=dict)
 
     def validate_value(self, value: float | None) -> float | None:
@@ -78,6 +85,8 @@ def inside(name: str) -> Iterator[Series]:
 
 class SeriesView(Endpoint):
     """Makes a series or changes its retention, and summarizes its points."""
+
+    parameters = {"GET": list(Question().fields)}
 
     def put(self, request: Request, **names: str) -> Response:
         name, retention = validated(Names, names)["name"], validated(Retention, request.data)

@@ -15,7 +15,7 @@ from django.core.files.storage import default_storage
 from rest_framework import exceptions, parsers, serializers
 from rest_framework.response import Response
 
-from demo_site.api import Endpoint, TooLarge, validated
+from demo_site.api import Endpoint, Strict, TooLarge, fields_of, validated
 from raftdjango.storage import serve
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ SUFFIX = r"(\.[a-z0-9]{1,10})?"
 """An id ends as the file's name did, since that tells `serve` the content type."""
 
 
-class Upload(serializers.Serializer[Any]):
+class Upload(Strict):
     file = serializers.FileField(allow_empty_file=True)
 
 
@@ -36,7 +36,8 @@ class Files(Endpoint):
     parser_classes = (parsers.MultiPartParser,)
 
     def post(self, request: Request) -> Response:
-        file = validated(Upload, request.data)["file"]
+        form: Any = request.data
+        file = validated(Upload, fields_of(form))["file"]
         suffix = "".join(re.findall(rf"{SUFFIX}\Z", file.name.lower()))
         try:
             file_id = default_storage.save(uuid4().hex + suffix, file)

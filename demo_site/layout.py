@@ -4,6 +4,7 @@ One folder holds everything, so removing that folder resets the demo:
 
     .demo/demo.json         the number of nodes and the base port
     .demo/n1/db.sqlite3     the database of node n1; those of files and shards are beside it
+    .demo/n1/node.log       what its raftnode has logged; site.log and worker.log are beside it
     .demo/n1/raft/          the Raft log and worker socket of node n1
 """
 

@@ -131,7 +131,7 @@ if _engine == _replicated:
     }
     MEDIA_URL = "/files/"
 
-# Mail is printed to the console. Django 6.1 replaces `EMAIL_BACKEND` with `MAILERS`.
+# Mail goes to the worker's log. Django 6.1 replaces `EMAIL_BACKEND` with `MAILERS`.
 _printed = "django.core.mail.backends.console.EmailBackend"
 MAILERS = {"default": {"BACKEND": _printed}}
 if django.VERSION < (6, 1):

@@ -149,6 +149,7 @@ class Supervisor:
         found = [c for c in self.children if not c.reported and c.exit_code is not None]
         for child in found:
             child.reported = True
+            child.wait(0)  # Its last lines, which say why, may still be in the pipe.
         return found
 
     def stop(self) -> list[str]:

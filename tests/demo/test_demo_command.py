@@ -20,6 +20,7 @@ from django.core.management import CommandError, call_command
 from demo_site.layout import BASE_DIR, Layout, current_layout, manage_command, save_layout
 from demo_site.processes import DemoProcess, ProcessList, started_at, started_by_hand, wait_for_end
 from demo_site.supervisor import Supervisor
+from tests.demo.ports import free_layout
 from tests.waiting import wait_until
 
 SLEEP = "import time; print('asleep', flush=True); time.sleep(600)"
@@ -140,6 +141,25 @@ class TestRefusals:
         error = self.refused()
         assert f"n2 node ({process.pid})" in str(error)
         assert "make demo-stop" in str(error)
+
+
+def test_logs_go_to_files_and_a_failure_shows_its_cause(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = "print('INFO chatter'); print('ERROR disk: trouble'); raise SystemExit('the cause')"
+    start = Supervisor.start
+
+    def failing(self: Supervisor, node_id: str, kind: str, *arguments: str) -> Any:
+        return start(self, node_id, kind, "shell", "--no-imports", "-c", code)
+
+    monkeypatch.setattr(Supervisor, "start", failing)
+    monkeypatch.setattr(Supervisor, "handle_signals", lambda self: None)
+    out, log = io.StringIO(), folder / "n1/node.log"
+    with pytest.raises(CommandError, match=rf"(?s)exit code 1\)\. {log} ends with:.*the cause"):
+        call_command("demo", nodes=1, base_port=free_layout().base_port, stdout=out, no_color=True)
+    assert "n1 node: ERROR disk: trouble" in out.getvalue()
+    assert "chatter" not in out.getvalue()
+    assert "INFO chatter" in log.read_text()
 
 
 class TestMake:

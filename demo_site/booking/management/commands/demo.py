@@ -1,19 +1,18 @@
 """`manage.py demo` runs a whole cluster on this machine, for trying things out.
 
 Each node has three processes: a `raftnode`, a web server and a Celery worker. The node's files are
-in `.demo/<node>/`.
+in `.demo/<node>/`, and so are the logs.
 """
 
 from __future__ import annotations
 
 import errno
-import os
+import re
 import shlex
 import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 import urllib.error
 import urllib.request
@@ -33,6 +32,7 @@ from demo_site.processes import ProcessList, end, started_by_hand, wait_for_end
 from demo_site.supervisor import Child, Supervisor, child_environment
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
 NODES_MAX = 9
@@ -41,7 +41,8 @@ STOP_TIMEOUT_S = 40.0
 POLL_S = 0.2
 OTHER_BASE_PORTS = (17000, 27000, 37000, 47000)
 VERBS = {"node": "raftnode", "site": "serve", "worker": "work", "import": "import_cities"}
-COLOURS = (36, 35, 33, 32, 34, 31)
+ERROR = re.compile(r"(ERROR|CRITICAL) ")
+"""How the demo's `LOGGING` begins the line of an error."""
 
 
 class Command(BaseCommand):
@@ -116,7 +117,7 @@ class Command(BaseCommand):
     # In the foreground
 
     def _run(self, folder: Path, layout: Layout) -> None:
-        supervisor = Supervisor(folder, layout, self._printer(layout))
+        supervisor = Supervisor(folder, layout, self._logger(folder))
         supervisor.handle_signals()
         try:
             self._start(supervisor)
@@ -131,6 +132,7 @@ class Command(BaseCommand):
     def _start(self, supervisor: Supervisor) -> None:
         layout = supervisor.layout
         started = time.monotonic()
+        self.stdout.write(f"Starting. The logs are in {supervisor.folder}/n*/*.log")
         for node_id in layout.node_ids:
             supervisor.start(node_id, "node", "raftnode")
         for node_id in layout.node_ids:
@@ -158,9 +160,13 @@ class Command(BaseCommand):
         deadline = time.monotonic() + START_TIMEOUT_S
         while not supervisor.stopping.is_set() and not done():
             if dead := [child for child in supervisor.ended() if child.exit_code]:
-                raise CommandError(_exit_report(dead[0]))
+                raise CommandError(_exit_report(supervisor.folder, dead[0]))
             if time.monotonic() >= deadline:
-                raise CommandError(f"Not ready after {START_TIMEOUT_S:.0f} s; the log says why.")
+                said = [
+                    f"{c.name}: {c.last_lines[-1]}" for c in supervisor.children if c.last_lines
+                ]
+                late = f"Not ready after {START_TIMEOUT_S:.0f} s. The logs end with:"
+                raise CommandError("\n    ".join([late, *said]))
             supervisor.stopping.wait(POLL_S)
 
     def _watch(self, supervisor: Supervisor) -> None:
@@ -172,7 +178,7 @@ class Command(BaseCommand):
                 node_id, kind = child.name.split()
                 if kind == "import" and child.exit_code == 0:
                     continue
-                self.stdout.write(self.style.ERROR(_exit_report(child)))
+                self.stdout.write(self.style.ERROR(_exit_report(supervisor.folder, child)))
                 verb = VERBS[kind]
                 self.stdout.write(
                     "The others go on. Start it again, in another terminal (Ctrl-C here will stop "
@@ -193,22 +199,16 @@ class Command(BaseCommand):
         lines.append("  Keys, services, measurements and files: see docs/examples.md")
         self.stdout.write("\n".join([*lines, ""]))
 
-    def _printer(self, layout: Layout) -> Any:
-        """Return a function that prints a line of a child's output, prefixed with the
-        child's name."""
-        lock = threading.Lock()
-        colours = {n: COLOURS[i % len(COLOURS)] for i, n in enumerate(layout.node_ids)}
-        coloured = self.stdout.isatty() and not os.environ.get("NO_COLOR")
+    def _logger(self, folder: Path) -> Callable[[str, str], None]:
+        """Return a function that adds a line of a child's output to its log, and shows errors."""
 
-        def print_line(name: str, line: str) -> None:
-            label = f"{name:<9} │"
-            if coloured:
-                label = f"\033[{colours[name.split()[0]]}m{label}\033[0m"
-            with lock:
-                self.stdout.write(f"{label} {line}")
-                self.stdout.flush()
+        def log_line(name: str, line: str) -> None:
+            with _log_path(folder, name).open("a", encoding="utf-8") as log:
+                log.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}\n")
+            if ERROR.match(line):
+                self.stdout.write(self.style.ERROR(f"{name}: {line}"))
 
-        return print_line
+        return log_line
 
     # In the background
 
@@ -233,7 +233,8 @@ class Command(BaseCommand):
                     raise CommandError(f"The demo did not start. {log_path} ends with:\n{text}")
                 time.sleep(POLL_S)
         self._addresses(layout)
-        self.stdout.write(f"  Its log: {log_path}\n  Stop it: {manage_command('demo --stop')}")
+        self.stdout.write(f"  Its logs: {log_path} and {folder}/n*/*.log")
+        self.stdout.write(f"  Stop it: {manage_command('demo --stop')}")
 
     def _stop(self, folder: Path) -> None:
         record = ProcessList(folder)
@@ -295,9 +296,14 @@ def _responds(url: str) -> bool:
         return False
 
 
-def _exit_report(child: Child) -> str:
+def _log_path(folder: Path, child_name: str) -> Path:
+    node_id, kind = child_name.split()
+    return folder / node_id / f"{kind}.log"
+
+
+def _exit_report(folder: Path, child: Child) -> str:
     code = child.exit_code or 0
     how = signal.Signals(-code).name if code < 0 else f"exit code {code}"
     lines = "\n".join(f"    {line}" for line in child.last_lines)
-    output = f" It said last:\n{lines}" if lines else ""
+    output = f" {_log_path(folder, child.name)} ends with:\n{lines}" if lines else ""
     return f"{child.name} ended ({how}).{output}"

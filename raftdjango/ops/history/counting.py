@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.entries import Statement
+from raftdjango.ops.history.terms import TERMS
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, names, objects
 from raftdjango.sql.tokenizer import tokenize
@@ -45,6 +46,14 @@ class TableCount(NamedTuple):
         )
 
 
+class Counts(NamedTuple):
+    """What one entry has changed."""
+
+    tables: dict[str, TableCount]
+    named: dict[tuple[str, str], TableCount]
+    """The rows of the tables in `TERMS` once more, by table and name."""
+
+
 class RowCounter:
     """Counts on the connection of a replay. A rollback also takes its rows off the counts."""
 
@@ -57,21 +66,24 @@ class RowCounter:
         # Only a deterministic function lets SQLite search by the key. No statement sees it change.
         self._connection.create_function(INDEX, 0, replay.current_index, deterministic=True)
         self._connection.execute(
-            f"CREATE TEMP TABLE {COUNTS} (entry, number, inserted, updated, deleted,"
-            " PRIMARY KEY (entry, number)) WITHOUT ROWID"
+            f"CREATE TEMP TABLE {COUNTS} (entry, number, name, inserted, updated, deleted,"
+            " PRIMARY KEY (entry, number, name)) WITHOUT ROWID"
         )
         self._follow_schema()
 
-    def apply(self, entries: Sequence[FeedEntry]) -> dict[int, dict[str, TableCount]]:
+    def apply(self, entries: Sequence[FeedEntry]) -> dict[int, Counts]:
         """Apply entries without statements, and return what they have changed, by their indexes."""
         self._replay.apply(entries)
-        counts: dict[int, dict[str, TableCount]] = defaultdict(dict)
+        counts: dict[int, Counts] = defaultdict(lambda: Counts({}, {}))
         rows = self._connection.execute(f"DELETE FROM temp.{COUNTS} RETURNING *")
-        for index, number, *changed in rows:
-            counts[index][self._names[number]] = TableCount(*changed)
+        for index, number, name, *changed in rows:
+            table, count, (tables, named) = self._names[number], TableCount(*changed), counts[index]
+            tables[table] = tables[table].plus(count) if table in tables else count
+            if name:
+                named[table, name] = count
         return counts
 
-    def apply_statements(self, entry: FeedEntry, write_set: WriteSet) -> dict[str, TableCount]:
+    def apply_statements(self, entry: FeedEntry, write_set: WriteSet) -> Counts:
         """Apply an entry that has statements, and return what it has changed."""
         # No trigger fires for a virtual, new, rebuilt or dropped table, or for a replaced row.
         named = _names_in(write_set)
@@ -80,11 +92,13 @@ class RowCounter:
         self._follow_schema()
         sizes = self._sizes(named)
         for name in sorted({*old_sizes, *sizes}):
-            count = counts.get(name, TableCount())
+            count = counts.tables.get(name, TableCount())
             unseen = sizes.get(name, 0) - old_sizes.get(name, 0) - count.inserted + count.deleted
             schema = _schema_change(old_tables.get(name), self._tables.get(name))
             if unseen or schema:
-                counts[name] = count.plus(TableCount(max(unseen, 0), 0, max(-unseen, 0), schema))
+                counts.tables[name] = count.plus(
+                    TableCount(max(unseen, 0), 0, max(-unseen, 0), schema)
+                )
         return counts
 
     def _sizes(self, folded_names: set[str]) -> dict[str, int]:
@@ -114,13 +128,16 @@ class RowCounter:
         self._tables = tables
         self._names = [name for name, table in tables.items() if not table.is_virtual_table]
         for number, name in enumerate(self._names):
-            row = f"entry = {INDEX}() AND number = {number}"
             for event, column in _EVENTS.items():
+                called = "''"
+                if (term := TERMS.get(name)) and event in term.events:
+                    called = term.name_sql.format(row="OLD" if event == "DELETE" else "NEW")
+                row = f"entry = {INDEX}() AND number = {number} AND name = {called}"
                 # A conflict clause would be overridden by that of the statement.
                 execute(
                     f"CREATE TEMP TRIGGER {COUNTS}_{column}_{number} AFTER {event}"
                     f" ON main.{quote(name)} BEGIN"
-                    f" INSERT INTO {COUNTS} SELECT {INDEX}(), {number}, 0, 0, 0"
+                    f" INSERT INTO {COUNTS} SELECT {INDEX}(), {number}, {called}, 0, 0, 0"
                     f" WHERE NOT EXISTS (SELECT 1 FROM {COUNTS} WHERE {row});"
                     f" UPDATE {COUNTS} SET {column} = {column} + 1 WHERE {row}; END"
                 )

@@ -22,7 +22,8 @@ from raftdjango.entries import (
     member_name,
 )
 from raftdjango.entries.packed import has_operation
-from raftdjango.ops.history.counting import RowCounter, TableCount
+from raftdjango.ops.history.counting import Counts, RowCounter, TableCount
+from raftdjango.ops.history.terms import BOOKKEEPING
 from raftdjango.ops.replay import Replay, ReplayFailed, batches, replay_to
 from raftdjango.ops.restore_preview import table_changes
 from raftdjango.sql.schema import fold_case, foreign_keys, names
@@ -54,16 +55,18 @@ class Change:
     kind: str
     """One of "write", "migration" and "restore"."""
     tables: dict[str, TableCount]
+    named: dict[tuple[str, str], TableCount]
+    """The files, tasks and keys among those rows, by table and name."""
     last_index: int
     last_time_ms: int
     transactions: int = 1
 
     @property
     def total(self) -> TableCount:
-        """The counts of all tables together."""
+        """The counts of all tables together, except those of bookkeeping."""
         total = TableCount()
-        for count in self.tables.values():
-            total = total.plus(count)
+        for name in self.tables.keys() - BOOKKEEPING:
+            total = total.plus(self.tables[name])
         return total
 
 
@@ -113,11 +116,11 @@ class HistoryReader:
                 if _is_alone(command):
                     self._note_names(replay.connection)
                 for entry, command in run:
-                    if command and (tables := counts.get(entry.index)):
-                        yield self._change(entry, command, tables)
+                    if command and (changed := counts.get(entry.index)) and changed.tables:
+                        yield self._change(entry, command, changed)
                 self._position = entry.index
         if restore is not None:
-            yield self._change(*restore, self._restore(restore[0].index))
+            yield self._change(*restore, Counts(self._restore(restore[0].index), {}))
 
     def _restore(self, index: int) -> dict[str, TableCount]:
         """Go on from the base copy that the archive has of a restore, and compare the two."""
@@ -137,13 +140,13 @@ class HistoryReader:
         self._position = index
         return tables
 
-    def _change(self, entry: FeedEntry, command: Command, tables: dict[str, TableCount]) -> Change:
+    def _change(self, entry: FeedEntry, command: Command, counts: Counts) -> Change:
         index, time_ms, proposal_id = entry.index, entry.time_ms, command.proposal_id
         machine, body = self._machines.get(proposal_id[MACHINE], ""), command.body
         kind = (
             "restore" if not isinstance(body, WriteSet) else "migration" if body.fence else "write"
         )
-        return Change(index, time_ms, machine, proposal_id[PROCESS], kind, tables, index, time_ms)
+        return Change(index, time_ms, machine, proposal_id[PROCESS], kind, *counts, index, time_ms)
 
     def _note_names(self, connection: sqlite3.Connection) -> None:
         """Learn the members and the tables that the database has now."""

@@ -146,7 +146,7 @@ class TestRefusals:
 def test_logs_go_to_files_and_a_failure_shows_its_cause(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    code = "print('INFO chatter'); print('ERROR disk: trouble'); raise SystemExit('the cause')"
+    code = "print('INFO chatter'); print('2026-12-26T14:02:00.300Z ERROR disk: trouble'); raise SystemExit('the cause')"
     start = Supervisor.start
 
     def failing(self: Supervisor, node_id: str, kind: str, *arguments: str) -> Any:
@@ -157,7 +157,7 @@ def test_logs_go_to_files_and_a_failure_shows_its_cause(
     out, log = io.StringIO(), folder / "n1/node.log"
     with pytest.raises(CommandError, match=rf"(?s)exit code 1\)\. {log} ends with:.*the cause"):
         call_command("demo", nodes=1, base_port=free_layout().base_port, stdout=out, no_color=True)
-    assert "n1 node: ERROR disk: trouble" in out.getvalue()
+    assert "n1 node: 2026-12-26T14:02:00.300Z ERROR disk: trouble" in out.getvalue()
     assert "chatter" not in out.getvalue()
     assert "INFO chatter" in log.read_text()
 

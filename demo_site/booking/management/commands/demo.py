@@ -41,8 +41,8 @@ STOP_TIMEOUT_S = 40.0
 POLL_S = 0.2
 OTHER_BASE_PORTS = (17000, 27000, 37000, 47000)
 VERBS = {"node": "raftnode", "site": "serve", "worker": "work", "import": "import_cities"}
-ERROR = re.compile(r"(ERROR|CRITICAL) ")
-"""How the demo's `LOGGING` begins the line of an error."""
+ERROR = re.compile(r"([\d:.,TZ-]+ )*(ERROR|CRITICAL) ")
+"""How the logs begin the line of an error."""
 
 
 class Command(BaseCommand):
@@ -204,7 +204,7 @@ class Command(BaseCommand):
 
         def log_line(name: str, line: str) -> None:
             with _log_path(folder, name).open("a", encoding="utf-8") as log:
-                log.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}\n")
+                log.write(f"{line}\n")
             if ERROR.match(line):
                 self.stdout.write(self.style.ERROR(f"{name}: {line}"))
 

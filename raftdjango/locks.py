@@ -20,7 +20,7 @@ from contextlib import ContextDecorator
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction
-from django.db import Error, connections, router, transaction
+from django.db import Error, OperationalError, connections, router, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import get_settings, replicated_aliases
@@ -76,7 +76,9 @@ class HeldLock:
         if not connection.in_atomic_block:
             raise transaction.TransactionManagementError(
                 f"confirm() of the lock {self.name!r} was called outside of an atomic() block of "
-                f"{self.using!r}. Call it in the block whose writes need the lock."
+                f"{self.using!r}. Call it in the block whose writes need the lock. It cannot "
+                "protect writes to another database, such as a shard: there, store the lock's "
+                "token with the data, and refuse to write with a smaller one."
             )
         self._renew()
 
@@ -231,9 +233,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
             )
         held = HeldLock(self.name, using=database_of_locks(self.using), lease_s=self.lease)
         _refuse_inside_transaction(held)
-        if self.timeout == 0 and held.is_taken():
-            raise self._not_acquired()
-        held.join()
+        self._join(held)
         renewer = _LeaseRenewer(held)
         try:
             self._wait(held)
@@ -253,6 +253,22 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         renewer, self._renewer, self._held = self._renewer, None, None
         assert renewer is not None
         renewer.stop_and_release()
+
+    def _join(self, held: HeldLock) -> None:
+        try:
+            if self.timeout == 0 and held.is_taken():
+                raise self._not_acquired()
+            held.join()
+        except OperationalError as error:
+            if not str(error).startswith("no such table"):
+                raise
+            advice = "Leave out using=...: one lock serves all databases and shards."
+            if router.allow_migrate_model(held.using, LockPlace):
+                advice = f"Run: manage.py migrate raftdjango --database {held.using}"
+            raise OperationalError(
+                f"lock({self.name!r}) needs the tables of named locks, and the database "
+                f"{held.using!r} has none. {advice}"
+            ) from error
 
     def _wait(self, held: HeldLock) -> None:
         deadline = None if self.timeout is None else time.monotonic() + self.timeout

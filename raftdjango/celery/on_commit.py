@@ -17,7 +17,7 @@ from raftdjango.conf import is_shard
 from raftdjango.shards import current
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
 
 def install() -> None:
@@ -36,17 +36,22 @@ def open_transactions() -> list[str]:
 
 
 def _delay_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
-    _after_commits(partial(task.delay, *args, **kwargs))
+    _on_commit(partial(task.delay, *args, **kwargs))
 
 
 def _apply_async_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
-    _after_commits(partial(task.apply_async, *args, **kwargs))
+    _on_commit(partial(task.apply_async, *args, **kwargs))
 
 
-def _after_commits(send: Callable[[], object]) -> None:
-    """Send in the present shard, once `default` and the shards have committed."""
-    shard = current.chosen()
-    waiting = {each for each in open_transactions() if each == DEFAULT_DB_ALIAS or is_shard(each)}
+def _on_commit(send: Callable[[], object]) -> None:
+    """Send once `default` and the shards have committed."""
+    waiting = [each for each in open_transactions() if each == DEFAULT_DB_ALIAS or is_shard(each)]
+    after_commits(send, waiting or [DEFAULT_DB_ALIAS])
+
+
+def after_commits(send: Callable[[], object], aliases: Collection[str]) -> None:
+    """Send in the present shard, once all these databases have committed."""
+    shard, waiting = current.chosen(), set(aliases)
 
     def committed(alias: str) -> None:
         waiting.discard(alias)
@@ -54,5 +59,5 @@ def _after_commits(send: Callable[[], object]) -> None:
             with current.inside(shard):
                 send()
 
-    for alias in list(waiting) or [DEFAULT_DB_ALIAS]:
+    for alias in aliases:
         transaction.on_commit(partial(committed, alias), using=alias)

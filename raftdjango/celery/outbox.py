@@ -15,6 +15,7 @@ import math
 import time
 from collections import defaultdict, deque
 from datetime import timedelta
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -28,7 +29,7 @@ from kombu.utils.json import dumps, loads
 
 from raftdjango.celery.changes import ChangeQueue, ChangeTask
 from raftdjango.celery.models import Message
-from raftdjango.celery.on_commit import open_transactions
+from raftdjango.celery.on_commit import after_commits, open_transactions
 from raftdjango.conf import is_shard
 from raftdjango.events.sources import local_database
 from raftdjango.shards import current
@@ -62,7 +63,12 @@ def send(signature: Signature) -> AsyncResult:
     For example `send(charge.s(order.pk))`. Chains, groups and chords work too.
     """
     message, result = build_message(signature)
-    message.save(using=_shard_in_transaction())
+    outbox = _shard_in_transaction() or router.db_for_write(Message)
+    save = partial(message.save, using=outbox)
+    if (aliases := open_transactions()) and outbox not in aliases:
+        after_commits(save, aliases)  # They have no outbox, and their rollback must send nothing.
+    else:
+        save()
     return result
 
 

@@ -110,7 +110,12 @@ class Source:
             )
         with local_database(self.alias) as database:
             if (found := find_table_or_view(database, self.table)) is None:
-                return  # A migration may still create it.
+                if router.allow_migrate_model(self.alias, self.model):
+                    return  # A migration may still create it.
+                raise ImproperlyConfigured(
+                    f"DATABASE_ROUTERS keep {self} out of the database {self.alias!r}, so it has "
+                    "no changes there. Leave out `using`, or name a database that has the model."
+                )
             key = describe(database, found).key_names
         wanted = [str(field.column) for field in self._key_fields]
         if found.is_virtual_table or list(map(fold_case, key)) != list(map(fold_case, wanted)):

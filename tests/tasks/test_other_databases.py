@@ -1,0 +1,66 @@
+"""Tasks, locks and events work in a database without their tables, or say what to do."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+from celery import signature
+from django.contrib.auth.models import Group
+from django.core.exceptions import ImproperlyConfigured
+from django.db import OperationalError, connections, transaction
+
+from raftdjango.celery import send
+from raftdjango.celery.models import Message
+from raftdjango.events import watch
+from raftdjango.locks import lock
+
+pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
+
+
+class OnlyDefault:
+    def allow_migrate(self, db: str, app_label: str, **hints: object) -> bool:
+        return db == "default"
+
+
+@pytest.fixture
+def bare(settings):
+    """Takes the tables of locks and of groups from the database "other"."""
+
+    def rename(before: str, after: str) -> None:
+        with connections["other"].cursor() as cursor:
+            for name in ("raft_named_lock", "auth_group"):
+                cursor.execute(f"ALTER TABLE {name}{before} RENAME TO {name}{after}")
+
+    rename("", "_away")
+    yield
+    settings.DATABASE_ROUTERS = []
+    rename("_away", "")
+
+
+@pytest.mark.parametrize("alias", ["other", "plain"])
+def test_a_task_waits_for_the_commit_of_a_database_without_an_outbox(alias: str) -> None:
+    with suppress(KeyError), transaction.atomic(alias):
+        send(signature("undone"))
+        raise KeyError
+    with transaction.atomic(alias):
+        result = send(signature("done"))
+        assert not Message.objects.exists()
+    assert list(Message.objects.values_list("task", "task_id")) == [("done", result.id)]
+
+
+def test_a_lock_names_a_database_that_lacks_its_tables(bare, settings) -> None:
+    with pytest.raises(OperationalError, match="migrate raftdjango --database other"):
+        lock("a", using="other").__enter__()
+    settings.DATABASE_ROUTERS = [OnlyDefault()]
+    with pytest.raises(OperationalError, match=r"'other' has none\. Leave out using"):
+        lock("a", using="other").__enter__()
+    with lock("a"):
+        pass
+
+
+def test_watching_a_database_that_never_has_the_model_is_refused(bare, settings) -> None:
+    settings.DATABASE_ROUTERS = [OnlyDefault()]
+    with pytest.raises(ImproperlyConfigured, match="out of the database 'other'"):
+        watch(Group, using="other")
+    assert list(watch(Group, timeout=0)) == []

@@ -164,7 +164,8 @@ def _only_one(text: str, found: list[list[datetime]], now_ms: int) -> int:
 
 def _moments(written: Written, zones: list[tzinfo | None], now_ms: int) -> list[list[datetime]]:
     """Return the times of each reading in each zone. Raise `ValueError` if there is no reading."""
-    found, name = [], written.zone
+    found: list[list[datetime]] = []
+    name = written.zone
     for day, clock in written.readings:
         times = partial(_times, day, clock, now_ms=now_ms)
         if not name:

@@ -37,7 +37,7 @@ class Files(Endpoint):
 
     def post(self, request: Request) -> Response:
         form: Any = request.data
-        file = validated(Upload, fields_of(form))["file"]
+        file = validated(Upload, form and fields_of(form))["file"]  # No body gives a plain dict.
         suffix = "".join(re.findall(rf"{SUFFIX}\Z", file.name.lower()))
         try:
             file_id = default_storage.save(uuid4().hex + suffix, file)

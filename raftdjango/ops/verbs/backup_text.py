@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import described
-from raftdjango.ops.history.counting import TableCount
-from raftdjango.ops.history.summary import deleted_first
+from raftdjango.ops.history.summary import deleted_first, told
 from raftdjango.ops.times import format_time, local_time
 from raftdjango.ops.verbs.formatting import format_number, format_table, plain, shell_word
 
@@ -14,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from raftdjango.ops.as_of import Understood
+    from raftdjango.ops.history.counting import TableCount
     from raftdjango.ops.history.reading import Change
     from raftdjango.ops.history.summary import Summary
     from raftdjango.ops.history.window import Window
@@ -95,12 +95,16 @@ def change_json(change: Change) -> dict[str, Any]:
         "machine": change.machine or None,
         "kind": change.kind,
         "tables": {name: count._asdict() for name, count in sorted(change.tables.items())},
+        "named": [
+            {"table": table, "name": name, **count._asdict()}
+            for (table, name), count in sorted(change.named.items())
+        ],
     }
 
 
 def format_history(window: Window, summary: Summary, problems: Sequence[str]) -> str:
     """Return the list of transactions, with a line for each table that one has changed."""
-    total, shown = summary.transactions, sum(each.transactions for each in summary.changes)
+    total, left_out = summary.transactions, summary.transactions - summary.bookkeeping
     lines = [
         f"From {format_time(window.since_ms)} to {format_time(window.until_ms)}: "
         f"{total:,} transaction{'s' * (total != 1)}."
@@ -113,15 +117,22 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
         if change.transactions > 1:
             what = f"{change.transactions:,} transactions, up to {change.last_index}"
         first = [str(change.index), time if has_days else time[11:], change.machine or "?"]
-        for name, count in sorted(change.tables.items()) or [("", TableCount())]:
+        items = told(change, summary.asked)
+        left_out -= change.transactions if items else 0
+        for name, count in items:
             rows.append([*first, name, *_counts(count, what)])
             first, what = ["", "", ""], ""
     if rows:
-        headings = ["index", "time", "machine", "table", "inserted", "updated", "deleted", ""]
+        subject = "what" if any(each.named for each in summary.changes) else "table"
+        headings = ["index", "time", "machine", subject, "inserted", "updated", "deleted", ""]
         lines += ["", format_table(headings, rows, right={"index", *headings[4:7]}), ""]
-    if shown < total:
+    if summary.bookkeeping:
         lines.append(
-            f"{total - shown:,} smaller ones are left out. To see them, narrow the time, name a "
+            f"{summary.bookkeeping:,} did only raftdjango's bookkeeping, for uploads, tasks or locks."
+        )
+    if left_out:
+        lines.append(
+            f"{left_out:,} smaller ones are left out. To see them, narrow the time, name a "
             "--table, or raise --limit."
         )
     lines += window.notes

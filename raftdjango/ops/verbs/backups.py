@@ -93,6 +93,8 @@ class FileOperation(Operation):
 
     typed_ms: int | None = None
     """What "10 minutes ago" counts from. With `--all` that is one time for all databases."""
+    moment_ms: int | None = None
+    """The time of the moment that `write_as_of()` has written."""
 
     def check_usage(self) -> None:
         """Refuse options that do not go together."""
@@ -131,6 +133,7 @@ class FileOperation(Operation):
         understood = find_moment(alias, archive, options.as_of, options.timeline, self.typed_ms)
         self.result["as_of"] = text.moment_json(understood)
         self.dialog.say(text.format_moment(options.as_of, understood))
+        self.moment_ms = understood.asked_ms or understood.moment.time_ms
         timeline, index = understood.moment.timeline, understood.moment.index
         steps = map(self.dialog.step, ("Unpacking the base copy", "Replaying"))
         back_up_as_of(timeline, index, path, *steps)
@@ -384,6 +387,7 @@ class History(Operation):
                         if not tables or tables.keys() & map(fold_case, change.tables)
                     ),
                     options.limit,
+                    tables,
                 )
         unknown = [name for table, name in tables.items() if table not in reader.parents]
         if unknown and reader.parents:

@@ -197,6 +197,7 @@ class Restore(FileOperation):
                 confirm_migrations=self._confirm_migrations,
                 trust_migrations=options.trust_migrations,
                 progress=self.dialog.step("Comparing"),
+                moment_ms=self.moment_ms,
             ) as plan,
         ):
             tables = [each._asdict() for each in plan.tables]

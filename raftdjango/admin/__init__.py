@@ -2,8 +2,8 @@
 
 * `context.py` gathers what the page shows, `picture.py` draws the members, and `activity.py` the
   plots and the slow writes.
-* `log.py` writes each action into Django's admin log.
-* The actions are those operations of `raftdjango.ops.verbs` that declare a button.
+* The actions are those operations of `raftdjango.ops.verbs` that declare a button. `actions.py`
+  offers and runs them, and `log.py` writes each into Django's admin log.
 
 `patches/requests.py` keeps the rest of a request for this page from waiting for the cluster.
 """
@@ -17,23 +17,22 @@ from django.contrib.messages.storage.cookie import CookieStorage
 from django.contrib.messages.storage.session import SessionStorage
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
-from django.http import FileResponse, HttpResponseRedirect
+from django.http import FileResponse, Http404, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import path
+from django.utils.http import urlencode
 from django.utils.text import Truncator
 from django.utils.translation import gettext
 
-from raftdjango.admin.context import offered, page_context
+from raftdjango.admin.actions import FOR_ONE_DATABASE, actions_of, carry_out
+from raftdjango.admin.context import page_context
 from raftdjango.admin.log import log_action
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency.cluster_page import URL_NAME
-from raftdjango.exceptions import ReplicationError
 from raftdjango.models import Cluster
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.overview import TIMEOUT_S, get_overview
-from raftdjango.ops.status import Unreachable
-from raftdjango.ops.verbs import BY_VERB, OPERATIONS
-from raftdjango.ops.verbs.operation import Dialog, Outcome
+from raftdjango.ops.overview import get_overview, side_by_side
+from raftdjango.ops.site_view import view_of
+from raftdjango.ops.verbs import OPERATIONS
 
 if TYPE_CHECKING:
     from django.http import HttpRequest, HttpResponse
@@ -74,7 +73,10 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the page, or with `live` its changing part, or with `verb` handle an action."""
+        """Show the page, or with `live` its changing part, or with `verb` handle an action.
+
+        With `database`, the page is that of one database.
+        """
         if not self.has_view_permission(request):
             raise PermissionDenied
         if isinstance(getattr(request, "_messages", None), SessionStorage):
@@ -82,11 +84,13 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             request._messages = CookieStorage(request)  # type: ignore[attr-defined]
         if request.method == "POST" or "verb" in request.GET:
             return self._handle_action(request)
-        context = page_context({verb for verb in BUTTONS if self.may(request, verb)})
-        context |= extra_context or {}
+        verbs = {verb for verb in BUTTONS if self.may(request, verb)}
+        context = page_context(_aliases(request), verbs) | _place(request) | (extra_context or {})
         if "live" in request.GET:
             return TemplateResponse(request, "admin/raftdjango/_live.html", context)
-        return self._page(request, "cluster.html", {"title": gettext("Cluster"), **context})
+        chosen = context["chosen"]
+        title = gettext("Database %s") % chosen if chosen else gettext("Cluster")
+        return self._page(request, "cluster.html", {"title": title, **context})
 
     def _page(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
         request.current_app = self.admin_site.name
@@ -97,22 +101,22 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         """Ask for the confirmation of an action, or carry out one that is confirmed."""
         is_post = request.method == "POST"
         given = request.POST if is_post else request.GET
-        verb, alias, node = (given.get(key, "") for key in ("verb", "alias", "node"))
-        if not self.may(request, verb) or alias not in replicated_aliases():
+        verb, node, back = given.get("verb", ""), given.get("node", ""), _place(request)["back"]
+        aliases = list(dict.fromkeys(given.getlist("alias"))) or _aliases(request)
+        if not self.may(request, verb) or not aliases or set(aliases) - {*replicated_aliases()}:
             raise PermissionDenied
         button = BUTTONS[verb]
         typed = {field.name: given.get(field.name, "").strip() for field in button.fields}
-        if not is_post or ((button.is_destructive or typed) and "sure" not in given):
-            return self._confirmation(request, verb, alias, node, typed)
+        is_sure = "sure" in given or not (button.is_destructive or typed)
+        is_clear = "alias" in given and (len(aliases) == 1 or verb not in FOR_ONE_DATABASE)
+        if not (is_post and is_sure and is_clear):
+            return self._confirmation(request, verb, aliases, node, typed)
         options = {"node": node} | {field.option: typed[field.name] for field in button.fields}
         asked_by = f"{request.user.get_username()} in the admin of {get_settings().node_id}"
-        operation = BY_VERB[verb](alias, Dialog(), timeout=TIMEOUT_S, asked_by=asked_by, **options)
-        try:
-            outcome, has_failed = operation.run_in_admin(), False
-        except (CommandRefused, Unreachable, ReplicationError) as refusal:
-            outcome, has_failed = Outcome(str(refusal)), True
+        outcome, has_failed = carry_out(verb, aliases, asked_by=asked_by, **options)
+        where = aliases[0] if len(aliases) == 1 else gettext("%d databases") % len(aliases)
         is_logged = log_action(
-            request.user, verb, alias, options["node"], outcome.text, has_failed=has_failed
+            request.user, verb, where, options["node"], outcome.text, has_failed=has_failed
         )
         if outcome.file is None:
             level = messages.ERROR if has_failed else messages.SUCCESS
@@ -126,26 +130,43 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         if outcome.file is not None:
             return FileResponse(outcome.file, as_attachment=True, filename=outcome.filename)  # type: ignore[return-value]
         if has_failed and any(field.type != "hidden" for field in button.fields):
-            return self._confirmation(request, verb, alias, node, typed)  # It keeps what was typed.
-        return HttpResponseRedirect(request.path)
+            # The form keeps what was typed.
+            return self._confirmation(request, verb, aliases, node, typed)
+        return HttpResponseRedirect(back)
 
     def _confirmation(
-        self, request: HttpRequest, verb: str, alias: str, node: str, typed: dict[str, str]
+        self, request: HttpRequest, verb: str, aliases: list[str], node: str, typed: dict[str, str]
     ) -> HttpResponse:
         """Show what an action will do, or go back to the page if it cannot work now."""
-        overview = get_overview(alias)
-        for action in offered(overview):
-            if action.verb == verb and action.node in {node, ""}:
-                label, values = action.button.label, {**typed, **action.facts}
+        site, place = view_of(side_by_side((get_overview, a) for a in aliases)), _place(request)
+        for action in actions_of(site):
+            offer = action.offer
+            if offer.verb == verb and offer.node in {node, ""}:
+                label, values = offer.button.label, {**typed, **offer.facts}
                 context = {
-                    "title": f"{action.node}: {label}" if action.node else label,
-                    "action": action,
-                    "alias": alias,
-                    "has_several_databases": len(replicated_aliases()) > 1,
-                    "health": overview.status["health"],
-                    "fields": [(each, str(values[each.name])) for each in action.button.fields],
+                    "title": f"{offer.node}: {label}" if offer.node else label,
+                    "action": offer,
+                    "aliases": action.aliases,
+                    "names_aliases": len(replicated_aliases()) > 1 and not action.changes_members,
+                    "cluster": site,
+                    "fields": [(each, str(values[each.name])) for each in offer.button.fields],
                 }
-                return self._page(request, "confirm.html", context)
+                return self._page(request, "confirm.html", context | place)
         refusal = gettext("Nothing was changed: that action is not possible at the moment.")
         self.message_user(request, refusal, messages.ERROR)
-        return HttpResponseRedirect(request.path)
+        return HttpResponseRedirect(place["back"])
+
+
+def _aliases(request: HttpRequest) -> list[str]:
+    """Return the database whose page this is, or else all."""
+    chosen, aliases = request.GET.get("database"), replicated_aliases()
+    if chosen and chosen not in aliases:
+        raise Http404(gettext("No replicated database has this name."))
+    return [chosen] if chosen else aliases
+
+
+def _place(request: HttpRequest) -> dict[str, str]:
+    """Return the database whose page this is, or "", and the address of that page."""
+    chosen = request.GET.get("database", "")
+    query = f"?{urlencode({'database': chosen})}" if chosen else ""
+    return {"chosen": chosen, "back": request.path + query}

@@ -2,45 +2,35 @@
 
 from __future__ import annotations
 
-import itertools
 from collections import Counter
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from django.db import connections
 from django.template.loader import render_to_string
-from django.utils import timezone, translation
+from django.utils import timezone
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from raftdjango.admin.actions import actions_of
 from raftdjango.admin.activity import activity_context
 from raftdjango.admin.picture import draw
 from raftdjango.client.replica_marker import is_replica
-from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.consistency import local
+from raftdjango.conf import get_settings
 from raftdjango.ops.archive_status import describe_archive
 from raftdjango.ops.audit_trail import read_audit_trail
-from raftdjango.ops.local_node import node_client
-from raftdjango.ops.overview import get_overview
-from raftdjango.ops.parallel import map_in_threads
+from raftdjango.ops.overview import get_overview, side_by_side
 from raftdjango.ops.replicas import describe_place, describe_replicas
-from raftdjango.ops.status import remarks
-from raftdjango.ops.verbs import OPERATIONS
+from raftdjango.ops.site_view import view_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
+    from raftdjango.admin.actions import Action
     from raftdjango.ops.overview import Overview
-    from raftdjango.ops.verbs.operation import Offer
-    from raftdjango.wire.status import (
-        EventStatus,
-        HealthStatus,
-        MemberStatus,
-        ReplicasStatus,
-        Status,
-    )
+    from raftdjango.ops.site_view import Alarm, Machine
+    from raftdjango.wire.status import EventStatus, ReplicasStatus
 
-    Question = tuple[str, Callable[[str], Any]]
+    Question = tuple[Callable[[str], Any], str]
 
 STATES = {
     "up": _("up"),
@@ -49,45 +39,46 @@ STATES = {
     "differs": _("differs"),
     "down": _("down"),
     "unknown": _("unknown"),
+    "healthy": _("healthy"),
+    "degraded": _("degraded"),
+    "read-only": _("read-only"),
 }
 EVENTS_SHOWN, EVENTS_MAX = 6, 100
 
 
-def page_context(verbs: Collection[str]) -> dict[str, Any]:
-    """Return the context of the page for a user who may carry out these verbs."""
-    # A raftnode that hangs costs the page one timeout, not one for each question.
-    answers = _side_by_side(itertools.product(replicated_aliases(), (get_overview, _activity)))
-    return {
-        "databases": [
-            _database(overview, verbs) | activity
-            for overview, activity in zip(answers[::2], answers[1::2], strict=True)
+def page_context(aliases: Sequence[str], verbs: Collection[str]) -> dict[str, Any]:
+    """Return the context of the page of these databases, for a user who may carry out these verbs.
+
+    A single database is shown in detail, and several as the rows of a table.
+    """
+    context: dict[str, Any] = {"machine": get_settings().node_id, "now": timezone.now()}
+    if not aliases:
+        return context
+    questions: list[Question] = [(get_overview, alias) for alias in aliases]
+    if len(aliases) == 1:
+        questions.append((_activity, aliases[0]))
+    answers = side_by_side(questions)
+    site = view_of(answers[: len(aliases)])
+    actions = [action for action in actions_of(site) if action.offer.verb in verbs]
+    now, tree = datetime.now(UTC), site.with_replicas
+    members = [_member(machine, actions, now) for machine in site.machines]
+    _mark_versions(members)
+    if len(aliases) == 1:
+        context["database"] = _database(site.databases[0], members, now) | answers[1]
+    else:
+        context["databases"] = [_row(each, now) for each in site.databases]
+        context["has_archive"] = any(each.status.get("archive") for each in site.databases)
+    return context | {
+        "cluster": site,
+        "alarms": [_alarm(each, actions) for each in site.alarms],
+        "members": members,
+        "expected": [
+            {"id": name, "address": address, "actions": _on(name, actions)}
+            for name, address in site.expected.items()
         ],
-        "machine": get_settings().node_id,
-        "now": timezone.now(),
+        "replicas": tree and _replicas(tree.status["replicas"]) | {"alias": tree.alias},
+        "actions": _on("", actions),
     }
-
-
-def offered(overview: Overview) -> list[Offer]:
-    """Return the buttons that can work from this machine now."""
-    offers = [offer for operation in OPERATIONS for offer in operation.offers(overview)]
-    return sorted(offers, key=lambda offer: offer.button.position)
-
-
-def _side_by_side(questions: Iterable[Question]) -> list[Any]:
-    """Call each function with its alias, in a thread of its own."""
-    language, zone = translation.get_language(), timezone.get_current_timezone()
-
-    def answer(question: Question) -> Any:
-        alias, ask = question
-        try:
-            with local(), translation.override(language), timezone.override(zone):
-                return ask(alias)
-        finally:
-            connections.close_all()
-            # Django skips a connection that has made no query, although it has a socket.
-            node_client(alias).close()
-
-    return map_in_threads(answer, questions)
 
 
 def _activity(alias: str) -> dict[str, Any]:
@@ -98,31 +89,18 @@ def _activity(alias: str) -> dict[str, Any]:
     }
 
 
-def _database(overview: Overview, verbs: Collection[str]) -> dict[str, Any]:
-    status, now = overview.status, datetime.now(UTC)
-    actions = [action for action in offered(overview) if action.verb in verbs]
-    members = [_member(row, status, actions, now) for row in status["members"]]
-    _mark_versions(members)
+def _database(overview: Overview, members: list[dict[str, Any]], now: datetime) -> dict[str, Any]:
+    status = overview.status
     events = [
         {"event": event, "time": _moment(event.time)}
         for event in read_audit_trail(overview.alias)[:EVENTS_MAX]
     ]
     return {
-        "alias": overview.alias,
         "source": overview.source,
-        "notes": _notes(overview),
         "status": status,
-        "health": _health(status["health"], members),
-        "members": members,
         "picture": draw(members),
-        "expected": [
-            {"id": name, "address": address, "actions": _on(name, actions)}
-            for name, address in (status.get("expected") or {}).items()
-        ],
-        "replicas": _replicas(status.get("replicas")),
         "is_replica": is_replica(get_settings().data_dir),
         "place": "replica" in status and describe_place(status),
-        "actions": _on("", actions),
         "last_backup": _last(status.get("last_backup"), now),
         "archive": (archive := status.get("archive")) and describe_archive(archive),
         "last_comparison": _last(status.get("last_comparison"), now),
@@ -131,45 +109,38 @@ def _database(overview: Overview, verbs: Collection[str]) -> dict[str, Any]:
     }
 
 
-def _health(health: HealthStatus, members: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return the first problem as a headline, and the others, each with its remedy."""
-    remedies = {
-        member["id"]: [a for a in member["actions"] if a.button.remedy_for == member["state"]]
-        for member in members
-    }
-    problems: list[dict[str, Any]] = [
-        {**problem, "actions": remedies.pop(problem["member"], [])}
-        for problem in health["problems"]
-    ]
-    if not problems:
-        return {"state": health["state"], "headline": health["summary"], "problems": []}
-    first, *others = problems
+def _row(overview: Overview, now: datetime) -> dict[str, Any]:
+    status = overview.status
     return {
-        "state": health["state"],
-        "headline": f"{health['state'].capitalize()}: {first['text']}",
-        "next_step": first["next_step"],
-        "actions": first["actions"],
-        "problems": others,
+        "alias": overview.alias,
+        "state": status["health"]["state"],
+        "state_label": STATES[status["health"]["state"]],
+        "leader": status.get("leader"),
+        "size": overview.size,
+        "last_backup": _last(status.get("last_backup"), now),
+        "archive_lag": (archive := status.get("archive")) and duration(archive["lag_s"]),
     }
 
 
-def _notes(overview: Overview) -> list[str]:
-    """Return what the operator should know besides the health."""
-    if overview.source is None:  # The health says why.
-        return []
-    own = [overview.local_problem] if overview.local_problem else []
-    return own + remarks(overview.status)
+def _alarm(alarm: Alarm, actions: Sequence[Action]) -> dict[str, Any]:
+    """Return an alarm with the button that mends it, in the databases that it touches."""
+    remedies = [
+        action.within(alarm.aliases)
+        for action in _on(alarm.machine or "", actions)
+        if alarm.state and alarm.state == action.offer.button.remedy_for
+    ]
+    return {**alarm._asdict(), "actions": [each for each in remedies if each.aliases]}
 
 
-def _member(
-    row: MemberStatus, status: Status, actions: Sequence[Offer], now: datetime
-) -> dict[str, Any]:
+def _member(machine: Machine, actions: Sequence[Action], now: datetime) -> dict[str, Any]:
+    row = machine.row
     since, uptime_s = _moment(row.get("since")), row.get("uptime_s")
     return {
-        **dict.fromkeys(("lag", "round_trip_ms", "database_bytes", "log_bytes", "free_bytes")),
+        **dict.fromkeys(("round_trip_ms", "free_bytes")),
         **row,
         "state_label": STATES.get(row["state"], row["state"]),
-        "leads": row["id"] == status.get("leader"),
+        "scope": machine.scope,
+        "leads": machine.leads,
         "is_here": row["id"] == get_settings().node_id,
         "since": since,
         "lasting": since and duration((now - since).total_seconds()),
@@ -178,10 +149,8 @@ def _member(
     }
 
 
-def _replicas(replicas: ReplicasStatus | None) -> dict[str, Any] | None:
-    """Return the tree of replicas as nested lists, or None if there are none."""
-    if not replicas or not replicas["count"]:
-        return None
+def _replicas(replicas: ReplicasStatus) -> dict[str, Any]:
+    """Return the tree of replicas as nested lists."""
     lists: list[list[dict[str, Any]]] = [[]]
     for row in replicas["tree"]:
         del lists[row["depth"] + 1 :]
@@ -192,8 +161,8 @@ def _replicas(replicas: ReplicasStatus | None) -> dict[str, Any] | None:
     return {"summary": describe_replicas(replicas), "branches": lists[0]}
 
 
-def _on(node: str, actions: Sequence[Offer]) -> list[Offer]:
-    return [action for action in actions if action.node == node]
+def _on(node: str, actions: Sequence[Action]) -> list[Action]:
+    return [action for action in actions if action.offer.node == node]
 
 
 def _mark_versions(members: Sequence[dict[str, Any]]) -> None:

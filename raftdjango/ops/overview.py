@@ -6,13 +6,14 @@ import errno
 import socket
 from concurrent.futures import as_completed
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
-from django.db import DatabaseError
+from django.db import DatabaseError, connections
+from django.utils import timezone, translation
 
 from raftdjango.client.replica_marker import is_replica
 from raftdjango.client.starter import starter_for
-from raftdjango.conf import get_settings, group_of
+from raftdjango.conf import get_settings, group_of, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.entries import member_name
 from raftdjango.files.unix import IS_UNIX, may_be_alive
@@ -22,13 +23,18 @@ from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import down
-from raftdjango.ops.parallel import start_threads
+from raftdjango.ops.local_node import node_client
+from raftdjango.ops.parallel import map_in_threads, start_threads
 from raftdjango.ops.status import Unreachable, get_status
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
     from raftdjango.node.link.calls import Answer, Call
     from raftdjango.wire.status import MemberStatus, Status
+
+T = TypeVar("T")
 
 TIMEOUT_S = 0.7
 """How long this machine's raftnode may take to answer, and after it the other members."""
@@ -57,6 +63,13 @@ class Overview(NamedTuple):
         if self.source is None or not status.get("cluster_id") or "replica" in status:
             return []
         return [row for row in status["members"] if row.get("wanted") != "leaving"]
+
+    @property
+    def size(self) -> int | None:
+        """The bytes of the largest member's file."""
+        return max(
+            filter(None, (r.get("database_bytes") for r in self.status["members"])), default=None
+        )
 
     @property
     def reaches_leader(self) -> bool:
@@ -95,9 +108,47 @@ def get_overview(alias: str) -> Overview:
     return Overview(alias, _without_node(alias, why, MemberState.DOWN), None, problem)
 
 
+def look_at(alias: str, *, timeout_s: float, asks_others: bool) -> Overview:
+    """Return the overview for a command, which waits longer than a page and starts no raftnode."""
+    try:
+        status = get_status(alias, timeout_s=timeout_s)
+        return Overview(alias, status, status["node"])
+    except Unreachable as error:
+        problem = str(error)
+    may_ask = asks_others and not starter_for(alias) and _is_member(alias)
+    if may_ask and (answer := ask_other_members(alias, GetStatus())) is not None:
+        return Overview(alias, answer, answer["node"], problem)
+    return Overview(alias, {"members": [], "health": down(problem)}, None, problem)
+
+
+def side_by_side(questions: Iterable[tuple[Callable[[str], T], str]]) -> list[T]:
+    """Call each function with its alias in a thread, so that a hung raftnode costs one timeout."""
+    language, zone = translation.get_language(), timezone.get_current_timezone()
+
+    def answer(question: tuple[Callable[[str], T], str]) -> T:
+        ask, alias = question
+        try:
+            with local(), translation.override(language), timezone.override(zone):
+                return ask(alias)
+        finally:
+            connections.close_all()
+            # Django skips a connection that has made no query, although it has a socket.
+            node_client(alias).close()
+
+    return map_in_threads(answer, questions)
+
+
 def local_timeout_s(alias: str) -> float:
     """Return how long to wait for this machine's raftnode: hardly at all if it has ended."""
-    return ONE_TRY_S if _has_ended(alias) else TIMEOUT_S
+    return ONE_TRY_S if _has_ended(alias) else patience_s()
+
+
+def patience_s() -> float:
+    """Return `TIMEOUT_S`, or more for many databases, since a raftnode is asked for all at once.
+
+    The page gives an update six seconds, in which this may pass twice.
+    """
+    return TIMEOUT_S * min(1 + len(replicated_aliases()) // 8, 3)
 
 
 def _has_ended(alias: str) -> bool:
@@ -114,22 +165,15 @@ def _has_ended(alias: str) -> bool:
     return False
 
 
-def status_of_others(alias: str) -> Status | None:
-    """Return another member's status, or None. This never starts a raftnode."""
-    if starter_for(alias) or not _is_member(alias):
-        return None
-    return ask_other_members(alias, GetStatus())
-
-
 def ask_other_members(alias: str, call: Call[Answer]) -> Answer | None:
     """Return the answer of the first other member that gives one, or None if none does."""
-    addresses = _known_members(alias)
+    addresses, timeout_s = _known_members(alias), patience_s()
     asked = start_threads(
-        lambda name: _ask_member(alias, name, addresses[name], call, TIMEOUT_S),
+        lambda name: _ask_member(alias, name, addresses[name], call, timeout_s),
         [name for name in addresses if name != get_settings().node_id],
     )
     with suppress(TimeoutError):
-        for answer in as_completed(asked, TIMEOUT_S):
+        for answer in as_completed(asked, timeout_s):
             with suppress(OSError):
                 return answer.result()
     return None

@@ -15,6 +15,7 @@ from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.data_dir import why_it_ended
 from raftdjango.node.members.versions import mixed_releases
+from raftdjango.node.problems import sentence
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.replicas import replica_problem, with_cluster
@@ -153,25 +154,23 @@ def role_name(role: str | None) -> str:
     return (role or "").replace("_", "-")
 
 
-def remarks(status: Status) -> list[str]:
-    """Return what an operator should know of a node, although it is no problem of the health."""
-    node, found = status.get("node"), []
+def remarks(status: Status) -> dict[str, str]:
+    """Return by subject what an operator should know of a node, besides its health."""
+    node, found = status.get("node"), {}
     if problem := replica_problem(status):
-        found.append(problem)
+        found["replica"] = problem
     if mixed := mixed_releases(status.get("members") or ()):
-        found.append(mixed)
+        found["releases"] = mixed
     if held_up_by := status.get("log_held_up_by"):
-        found.append(
-            gettext("The log is long, since part of it is kept for %(members)s to catch up.")
-            % {"members": ", ".join(held_up_by)}
-        )
+        text = gettext("The log is long, since part of it is kept for %(members)s to catch up.")
+        found["log"] = text % {"members": ", ".join(held_up_by)}
     if long := status.get("long_entry"):
-        found.append(
+        found["long_entry"] = (
             f"{node} has been applying entry {long['index']} for {long['seconds']} s "
-            f"(tables: {', '.join(long['tables']) or 'unknown'}); later writes wait for it"
+            f"(tables: {', '.join(long['tables']) or 'unknown'}); later writes wait for it."
         )
     if healed := status.get("healed"):
-        found.append(f"{node} has {healed}")
+        found["healed"] = sentence(f"{node} has {healed}")
     return found
 
 

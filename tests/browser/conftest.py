@@ -72,14 +72,18 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
         running.stop()
 
 
+def launch(playwright: Any) -> Any:
+    """Start the installed Chromium."""
+    options = ["--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-quic"]
+    return playwright.chromium.launch(executable_path=find("chromium"), args=options)
+
+
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Any]:
-    program = find("chromium")
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as playwright:
-        options = ["--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"]
-        browser = playwright.chromium.launch(executable_path=program, args=options)
+        browser = launch(playwright)
         yield browser
         browser.close()
 

@@ -105,8 +105,8 @@ def member(page: Any, name: str, state: str = "") -> Any:
 
 
 def await_summary(page: Any, state: str, words: str) -> None:
-    """Wait, without a reload, for this health with these words in its sentence."""
-    sentence = page.locator(f".raft-health.raft-{state} .raft-summary")
+    """Wait, without a reload, for this health with these words in its alarms."""
+    sentence = page.locator(f".raft-health.raft-{state}")
     wait_until(lambda: words in sentence.text_content(), f"{words!r} in the summary")
 
 
@@ -222,6 +222,7 @@ def test_a_killed_leader(sites: Sites, open_page: Open, look: Look) -> None:
         assert "transfer" not in verbs(card)
         assert "for " in card.locator("time").inner_text()
         page.wait_for_selector(f".raft-summary >> text=Degraded: {leader} is down.")
+        assert not page.is_visible(".raft-health [data-key=replace]")
         look(page, "killed")
 
         own = open_page(other)

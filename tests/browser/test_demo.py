@@ -153,6 +153,16 @@ def test_cluster_page(demo: Demo, new_page: NewPage) -> None:
     page.click("nav >> text=Admin")
     page.click("#content-main tbody a[href$='/raftdjango/cluster/']")
     page.wait_for_selector("[data-state=live] >> text=Healthy: survives the loss of 1 more")
+    assert (page.locator(".raft-health").count(), page.locator(".raft-member").count()) == (1, 3)
+    page.click(".raft-databases >> text=files")
+    page.wait_for_selector("h1 >> text=Database files")
+    clock = page.text_content(".raft-clock")
+    wait_until(lambda: page.text_content(".raft-clock") != clock, "the page to change")
+    assert page.is_visible("text=Why is my write slow?")
+    page.click("text=The whole cluster")
+    page.click("[data-key=verify]")
+    page.click("[name=sure]")
+    assert "and likewise in" in page.inner_text(".messagelist .success")
 
 
 def test_admin_edits_show_on_another_node(demo: Demo, new_page: NewPage) -> None:

@@ -100,7 +100,9 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
     cluster.pass_time(AWAY_MS / 1000 + 3)
     await_held_up(cluster, ["n3"])
     assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
-    assert "The log is long, since part of it is kept for n3" in remarks(cluster.status("n1"))[0]
+    assert (
+        "The log is long, since part of it is kept for n3" in remarks(cluster.status("n1"))["log"]
+    )
     notes.write(2 * ENOUGH)
     await_compaction(cluster)
     # A connection that stays open sees the copy.

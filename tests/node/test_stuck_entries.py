@@ -90,7 +90,7 @@ def test_an_operator_rejects_an_endless_entry(cluster):
     behind = cluster.begin(write, cluster, cluster.client("n2"), 2, timeout_s=90)
     entry = stuck_entry(cluster, "n3", n1="applying", n2="applying")
     index = entry["index"]
-    assert f"n3 has been applying entry {index} for" in remarks(cluster.status("n3"))[0]
+    assert f"n3 has been applying entry {index} for" in remarks(cluster.status("n3"))["long_entry"]
     wait_until(
         lambda: f"No member has applied entry {index} yet" in f"{cluster.status('n3')['health']}",
         "the status to name the entry",

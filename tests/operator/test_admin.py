@@ -101,16 +101,17 @@ class OperatorTestCase(TestCase):
         self.user.user_permissions.set(Permission.objects.filter(codename__in=names))
 
     def page(self, shown: dict[str, Any], local_problem: str = "") -> str:
+        """Return the page of the database `default`."""
         with cluster_is(shown, local_problem):
-            response = self.client.get(PAGE)
+            response = self.client.get(PAGE, {"database": "default"})
         assert response.status_code == 200
         return response.content.decode()
 
 
 class PageTests(OperatorTestCase):
-    def test_the_health_of_each_database_comes_first(self) -> None:
+    def test_the_health_comes_first(self) -> None:
         text = text_of(self.page(status(member("n2", state="down"), member("n3", state="unknown"))))
-        order = ["Degraded: n2 is down.", "n3 has not been heard", "Healthy:", "Last backup"]
+        order = ["Degraded: n2 is down.", "n3 has not been heard", "Round trip", "Last backup"]
         assert sorted(order, key=text.index) == order
         assert text.count("n2 is down.") == 1
 
@@ -120,10 +121,10 @@ class PageTests(OperatorTestCase):
         row = member("n2", lag=170, round_trip_ms=0.4, uptime_s=3 * 86400, since=since, **sizes)
         text = text_of(self.page(status(row)))
         assert (
-            "up for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Database 5.0 MB "
+            "up for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Data 5.0 MB "
             "Log 32.0 MB Free disk 0 bytes"
         ) in text
-        assert re.search(r"Lag 0 entries Round trip \W Uptime \W Database \W Log \W ", text)
+        assert re.search(r"Lag 0 entries Round trip \W Uptime \W Data \W Log \W ", text)
         assert "Terms and indexes Term 7 Commit index 123456" in text
 
     def test_versions_are_marked_unless_most_members_share_them(self) -> None:
@@ -159,6 +160,7 @@ class PageTests(OperatorTestCase):
         with cluster_is(shown):
             query = {"verb": "resync", "alias": "default", "node": bad}
             pages.append(self.client.get(PAGE, query).content.decode())
+            pages.append(self.client.get(PAGE).content.decode())
         for html in pages:
             assert "<u>" not in html
             assert "&lt;u&gt;" in html
@@ -187,6 +189,7 @@ class PageTests(OperatorTestCase):
     def test_there_is_no_page_of_a_single_object(self) -> None:
         assert self.client.get(f"{PAGE}1/change/").status_code == 404
         assert self.client.get(f"{PAGE}add/").status_code == 404
+        assert self.client.get(PAGE, {"database": "plain"}).status_code == 404
 
 
 class ProjectTests(TestCase):
@@ -194,7 +197,7 @@ class ProjectTests(TestCase):
 
     def test_a_project_can_visit_the_page_in_its_own_tests(self) -> None:
         self.client.force_login(User.objects.create_superuser("olivia"))
-        self.assertContains(self.client.get(PAGE), "raft-summary", count=2)
+        self.assertContains(self.client.get(PAGE), "raft-summary", count=1)
 
 
 class ActionTests(OperatorTestCase):

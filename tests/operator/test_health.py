@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.admin.context import offered
+from raftdjango.admin.actions import offered
 from raftdjango.node.problems import Kind
 from raftdjango.node.status.condition import LATE_S, Lateness
 from raftdjango.node.status.summary import summarize
@@ -40,7 +40,8 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
 @pytest.mark.parametrize(
     ("status", "survives", "beginning"),
     [
-        (cluster(1), 0, "Healthy: survives the loss of no machine"),
+        (cluster(1), 0, "Healthy: runs on one machine. It takes three"),
+        (cluster(3, n3=OBSERVER), 0, "Healthy: writes stop if n1 or n2 is lost."),
         (cluster(4), 1, "Healthy: survives the loss of 1 more machine."),
         (cluster(5), 2, "Healthy: survives the loss of 2 more machines."),
         (cluster(5, n4=OBSERVER, n5=OBSERVER), 1, "Healthy"),

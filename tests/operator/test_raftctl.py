@@ -60,14 +60,16 @@ def test_check_fails_unless_all_databases_are_healthy() -> None:
     with raftnode_says(healthy), raftnode_says(LEADER_STATUS, "other"):
         raftctl("status", "--check", "--database", "default")
         raftctl("status", "--database", "other")
-        with pytest.raises(CommandError, match="Database other: Degraded: n3 is down") as caught:
+        with pytest.raises(
+            CommandError, match=r"Degraded: n3 is down.* In database other"
+        ) as caught:
             raftctl("status", "--check", "--json")
     assert caught.value.returncode == 1
 
 
 def test_table_shows_all_facts() -> None:
     with raftnode_says(LEADER_STATUS):
-        down, behind, _, *lines = raftctl("status").splitlines()
+        down, behind, _, *lines = raftctl("status", "--database=default").splitlines()
     assert down == (
         "Degraded: n3 is down. Start its raftnode. If the machine is gone for good: manage.py "
         "raftctl replace n3."
@@ -100,7 +102,7 @@ def test_little_free_space_is_shown() -> None:
 
 def test_a_follower_of_an_earlier_release_does_not_pretend_to_know() -> None:
     with raftnode_says(FOLLOWER_STATUS):
-        lines = raftctl("status").splitlines()
+        lines = raftctl("status", "--database=default").splitlines()
     assert lines[0].startswith("Degraded: ")
     assert "asked n2, follower in term 7; leader: n1" in lines
     assert lines[-1].split()[3:] == ["-", "-", "-", "not", "heard"]
@@ -108,7 +110,7 @@ def test_a_follower_of_an_earlier_release_does_not_pretend_to_know() -> None:
 
 def test_no_leader_is_said() -> None:
     with raftnode_says({**LEADER_STATUS, "leader": None, "role": "candidate"}):
-        assert "leader: none at the moment: writes wait" in raftctl("status")
+        assert "leader: none at the moment: writes wait" in raftctl("status", "--database=default")
 
 
 def test_node_that_is_not_ready_says_why() -> None:
@@ -138,7 +140,9 @@ def test_without_its_raftnode_a_machine_shows_what_another_member_says(tmp_path:
         out = io.StringIO()
         with override_settings(RAFTDJANGO=settings), raftnode_says(None), theirs:
             with pytest.raises(CommandError, match="gives no status") as caught:
-                call_command("raftctl", "status", *options, stdout=out, no_color=True)
+                call_command(
+                    "raftctl", "status", "--database=default", *options, stdout=out, no_color=True
+                )
         assert (caught.value.returncode, out.getvalue()[:21]) == (2, beginning)
 
 

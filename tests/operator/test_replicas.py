@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 from typing import Any
 from unittest import mock
@@ -65,11 +64,27 @@ def test_status_shows_each_replica_beneath_its_source_and_stays_healthy() -> Non
 
 def test_status_lists_a_few_of_a_thousand_and_says_nothing_of_none() -> None:
     with raftnode_says(MANY):
-        summary, _, _, *rows = raftctl("status").partition("replicas: ")[2].splitlines()
+        summary, _, _, *rows = raftctl("status").partition("replicas of default: ")[2].splitlines()
     assert summary.startswith("All 1000 are in step. The tree shows 20:")
-    assert len(rows) == 1 + LISTED_MAX
+    assert rows.index("") == 1 + LISTED_MAX
     with raftnode_says(with_tree(branch("n1"))):
         assert "replicas" not in raftctl("status")
+
+
+def replica_says(own: dict[str, Any], member: Any) -> Any:
+    """Have the raftnode give its own status, and a member's or an error."""
+    ask = mock.Mock(side_effect=member if isinstance(member, Exception) else lambda: member)
+    client = mock.Mock(status=lambda timeout_s, of_member=False: ask() if of_member else own)
+    return mock.patch("raftdjango.ops.status.node_client", return_value=client)
+
+
+def test_a_replica_without_a_source_says_why_it_knows_no_members(capsys: Any) -> None:
+    own = on_replica(source=None, path=[], lag=None, last_failure="http://r1: refused")
+    with replica_says(own, ClusterUnavailable("no source")):
+        assert raftctl("members") == ""
+        assert '"members": []' in raftctl("members", "--json")
+    said = capsys.readouterr().err
+    assert said.count("r2 has no source. The last that failed: http://r1: refused. Check") == 2
 
 
 @pytest.mark.parametrize("member", [FEW, ClusterUnavailable("no source")])
@@ -77,8 +92,7 @@ def test_the_check_fails_on_a_replica_that_is_not_ready(member: Any) -> None:
     reason = "it takes a copy"
     own = on_replica(source=None, path=[], lag=None, last_failure="http://r1: refused")
     own |= {"ready": False, "not_ready_reason": reason, "health": of_replica("r2", reason, "")}
-    with mock.patch("raftdjango.ops.status.node_client") as client:
-        client().status.side_effect = itertools.cycle([own, member])
+    with replica_says(own, member):
         text = raftctl("status")
         assert "r2 is not ready" in raftctl("status", "--all")
         with pytest.raises(CommandError, match="r2 is not ready: it takes a copy"):
@@ -138,5 +152,5 @@ class PageTests(OperatorTestCase):
         self.allow("change_cluster")
         html = self.page(with_cluster(on_replica(), FEW))
         assert "r2 gets its entries by way of n2 &gt; r1, with a lag of 3." in html
-        assert "alias=default" not in html
-        assert "alias=default" in self.page(FEW)
+        assert "?verb=" not in html
+        assert "?verb=" in self.page(FEW)

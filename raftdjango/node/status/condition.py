@@ -72,7 +72,11 @@ def condition_of(
     return Condition(
         state,
         [
-            {"text": sentence(text), "next_step": kind.next_step.format(node=node)}
+            {
+                "code": kind.name.lower(),
+                "text": sentence(text),
+                "next_step": kind.next_step.format(node=node),
+            }
             for kind, text in told
         ],
     )

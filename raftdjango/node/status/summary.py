@@ -6,21 +6,60 @@ them judges by itself.
 
 from __future__ import annotations
 
+from enum import StrEnum, auto
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.node.problems import Kind, sentence
+from raftdjango.node.problems import DIFFERING, Kind, sentence
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftdjango.wire.status import ClusterProblem, HealthStatus, MemberStatus, Status
+    from raftdjango.wire.status import (
+        ClusterProblem,
+        HealthStatus,
+        MemberProblem,
+        MemberStatus,
+        Status,
+    )
 
 SILENT = (MemberState.DOWN, MemberState.UNKNOWN)
 SERVING = (MemberState.UP, MemberState.BEHIND)
 URGENCY = (MemberState.DIFFERS, MemberState.DOWN, MemberState.NOT_READY)
 """The problems of members in these states come first, in this order."""
+
+
+class Cause(StrEnum):
+    """The `code` of a problem that no member reports of itself. Those have that of their `Kind`."""
+
+    OTHER_HISTORY = auto()
+    NO_STATUS = auto()
+    NO_MAJORITY = auto()
+    DISKS_HANG = auto()
+    NOT_ELECTED = auto()
+    ELECTING = auto()
+    DOWN = auto()
+    UNHEARD = auto()
+    LEAVING = auto()
+    AWAITS_VOTE = auto()
+    AWAITED = auto()
+
+
+LOST = (Kind.LOST_WRITES.name.lower(), Cause.OTHER_HISTORY)
+"""The codes of members that may have the last copy of a write."""
+_GRAVEST = [
+    *LOST,
+    *(Cause.NO_STATUS, Cause.NO_MAJORITY, Cause.DISKS_HANG, Cause.NOT_ELECTED),
+    *(kind.name.lower() for kind in DIFFERING),
+    *(Cause.DOWN, Cause.ELECTING),
+    *(kind.name.lower() for kind in Kind),
+]
+
+
+def gravity(code: str) -> int:
+    """Return a number by which the graver of two problems sorts first."""
+    return _GRAVEST.index(code) if code in _GRAVEST else len(_GRAVEST)
 
 
 def summarize(status: Status) -> HealthStatus:
@@ -43,20 +82,24 @@ def summarize(status: Status) -> HealthStatus:
         return _health(Health.READ_ONLY, 0, _distinct([*lost, outage, *problems]))
     problems += map(_awaited, sorted(status.get("expected") or ()))
     if not _leaders(members):
-        problems.insert(0, _problem(None, "The members are electing a leader, and writes wait."))
+        text = "The members are electing a leader, and writes wait."
+        problems.insert(0, _problem(Cause.ELECTING, None, text))
     problems = _distinct([*lost, *problems])
     if problems:
         return _health(Health.DEGRADED, survives, problems)
     if survives:
         margin = f"survives the loss of {survives} more machine{'s' * (survives > 1)}."
+    elif len(members) == 1:
+        margin = "runs on one machine. It takes three to survive the loss of one."
     else:
-        margin = "survives the loss of no machine with a vote. That takes three of them."
+        names = " or ".join(member["id"] for member in voters)
+        margin = f"writes stop if {names} is lost. To survive that, three machines need a vote."
     return _health(Health.HEALTHY, survives, [], f"Healthy: {margin}")
 
 
 def down(why: str) -> HealthStatus:
     """Return the `health` of a cluster of which this machine knows no running member."""
-    return _health(Health.DOWN, 0, [_problem(None, sentence(why))])
+    return _health(Health.DOWN, 0, [_problem(Cause.NO_STATUS, None, sentence(why))])
 
 
 def of_replica(node: str, not_ready_reason: str, source: str) -> HealthStatus:
@@ -75,8 +118,14 @@ def _health(
     return {"state": state.value, "survives": survives, "summary": summary, "problems": problems}
 
 
-def _problem(member: str | None, text: str, next_step: str = "") -> ClusterProblem:
-    return {"member": member, "text": text, "next_step": next_step}
+def _problem(
+    cause: Cause | Kind, member: str | None, text: str, next_step: str = ""
+) -> ClusterProblem:
+    return {"member": member, "code": cause.name.lower(), "text": text, "next_step": next_step}
+
+
+def _reported(member: str, problem: MemberProblem) -> ClusterProblem:
+    return {"member": member, **problem}
 
 
 def _has(member: MemberStatus, kind: Kind) -> bool:
@@ -93,8 +142,9 @@ def _outage(status: Status, voters: Sequence[MemberStatus], needed: int) -> Clus
     lost = [member["id"] for member in voters if member["state"] == MemberState.DOWN]
     if len(voters) - len(lost) < needed:
         return _problem(
+            Cause.NO_MAJORITY,
             None,
-            f"{_listed(lost)} {'are' if len(lost) > 1 else 'is'} down or out of reach, and writes "
+            f"{listed(lost)} {'are' if len(lost) > 1 else 'is'} down or out of reach, and writes "
             f"need {needed} of the {len(voters)} members with a vote.",
             "Start the missing raftnodes, or mend the network. If those machines are gone for "
             "good: manage.py raftctl recover.",
@@ -103,8 +153,9 @@ def _outage(status: Status, voters: Sequence[MemberStatus], needed: int) -> Clus
     hung = [member["id"] for member in voters if _has(member, Kind.DISK_HANGS)]
     if len(voters) - len(lost) - len(hung) < needed:
         return _problem(
+            Cause.DISKS_HANG,
             None,
-            f"{_listed(hung)} cannot write to disk, and writes need {needed} of the "
+            f"{listed(hung)} cannot write to disk, and writes need {needed} of the "
             f"{len(voters)} members with a vote.",
             "Check the disks.",
         )
@@ -114,12 +165,14 @@ def _outage(status: Status, voters: Sequence[MemberStatus], needed: int) -> Clus
     if not (is_unserved and has_failed) and (leaders or not status.get("read_only")):
         return None
     if not has_failed:
-        return _problem(None, "No leader has been elected.", "Read the raftnodes' logs.")
+        return _problem(
+            Cause.NOT_ELECTED, None, "No leader has been elected.", "Read the raftnodes' logs."
+        )
     # What all members report, such as a stuck entry, is more likely the cause than what one does.
     causes = [(each["id"], problem) for each in has_failed for problem in each["problems"]]
-    shared = [problem for _, problem in causes]
-    name, cause = max(causes, key=lambda pair: shared.count(pair[1]))
-    return _problem(name, **cause)
+    shared = [problem["text"] for _, problem in causes]
+    name, cause = max(causes, key=lambda pair: shared.count(pair[1]["text"]))
+    return _reported(name, cause)
 
 
 def _lost_writes(status: Status) -> Iterator[ClusterProblem]:
@@ -128,9 +181,10 @@ def _lost_writes(status: Status) -> Iterator[ClusterProblem]:
     is_outside = any(each["id"] == node and _has(each, Kind.LOST_WRITES) for each in members)
     for member in members:
         if _has(member, Kind.LOST_WRITES):
-            yield _problem(member["id"], **member["problems"][0])
+            yield _reported(member["id"], member["problems"][0])
         elif member["id"] in status.get("other_history", ()) and not is_outside:
             yield _problem(
+                Cause.OTHER_HISTORY,
                 member["id"],
                 f"{member['id']} and {node} each have writes that the other lacks.",
                 "Wipe neither. Start all raftnodes: the status then says how to save them.",
@@ -153,19 +207,20 @@ def _problems(
             if member.get("wanted") != "leaving":
                 yield _missing(member, can_commit=can_commit)
         elif member["state"] == MemberState.UNKNOWN and not member.get("is_unreached"):
-            yield _problem(name, f"{name} has not been heard yet.", "Wait a few seconds.")
-        yield from (_problem(name, **problem) for problem in member["problems"])
+            text = f"{name} has not been heard yet."
+            yield _problem(Cause.UNHEARD, name, text, "Wait a few seconds.")
+        yield from (_reported(name, problem) for problem in member["problems"])
         if _has(member, Kind.NO_LEADER) and _leaders(members):
-            yield _problem(
-                name, f"{name} does not hear the leader.", "If this lasts, check the network."
-            )
+            text = f"{name} does not hear the leader."
+            yield _problem(Kind.NO_LEADER, name, text, "If this lasts, check the network.")
         if member["state"] == MemberState.BEHIND:
             advice = "If its lag does not fall, check its disk, processor and network."
-            yield _problem(name, f"{name} is behind.", advice)
+            yield _problem(Kind.BEHIND, name, f"{name} is behind.", advice)
         if member.get("wanted") == "leaving":
-            yield _problem(name, f"{name} is being removed.")
+            yield _problem(Cause.LEAVING, name, f"{name} is being removed.")
         elif member.get("wanted") == "voter" and not member.get("voter", True):
-            yield _problem(name, f"{name} gets its vote as soon as it has caught up.")
+            text = f"{name} gets its vote as soon as it has caught up."
+            yield _problem(Cause.AWAITS_VOTE, name, text)
 
 
 def _missing(member: MemberStatus, *, can_commit: bool) -> ClusterProblem:
@@ -174,13 +229,13 @@ def _missing(member: MemberStatus, *, can_commit: bool) -> ClusterProblem:
     if can_commit:
         verb = "remove" if member.get("wanted") == "observer" else "replace"
         advice += f" If the machine is gone for good: manage.py raftctl {verb} {name}."
-    return _problem(name, f"{name} is down.", advice)
+    return _problem(Cause.DOWN, name, f"{name} is down.", advice)
 
 
 def _awaited(name: str) -> ClusterProblem:
     """Return the problem of a machine that may join. A replacement is not over until it has."""
     advice = f"Start its raftnode. If it is not to come: manage.py raftctl remove {name}."
-    return _problem(None, f"{name} has yet to join.", advice)
+    return _problem(Cause.AWAITED, None, f"{name} has yet to join.", advice)
 
 
 def _distinct(problems: Iterable[ClusterProblem]) -> list[ClusterProblem]:
@@ -190,5 +245,6 @@ def _distinct(problems: Iterable[ClusterProblem]) -> list[ClusterProblem]:
     return list(by_text.values())
 
 
-def _listed(names: Sequence[str]) -> str:
+def listed(names: Sequence[str]) -> str:
+    """Return names as "a, b and c"."""
     return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
 
 from raftdjango.ops.errors import CommandRefused, WrongUsage
-from raftdjango.ops.overview import status_of_others
-from raftdjango.ops.replicas import replica_problem
-from raftdjango.ops.status import Unreachable, get_status, wait_until_open
+from raftdjango.ops.overview import look_at, side_by_side
+from raftdjango.ops.replicas import describe_place, replica_problem
+from raftdjango.ops.site_view import view_of
+from raftdjango.ops.status import Unreachable, wait_until_open
 from raftdjango.ops.verbs.operation import NOT_WITH_ALL, NOTHING_CHANGED, Argument, Operation
-from raftdjango.ops.verbs.status_text import format_databases, format_members, format_status
+from raftdjango.ops.verbs.status_text import format_members, format_site, verdict_lines
 from raftdjango.shards.databases import all_shards
 from raftdjango.wire.status import Health
-
-if TYPE_CHECKING:
-    from raftdjango.wire.status import Status
 
 
 class ShowStatus(Operation):
@@ -22,7 +20,7 @@ class ShowStatus(Operation):
     help = "whether the cluster is healthy; members, leader, lag"
     description = (
         "Says whether the cluster is healthy, or what is wrong and what to do. Then shows the "
-        "leader, the indexes and the members."
+        "machines and the databases, or of a single database its leader, indexes and members."
     )
     arguments = (
         Argument(
@@ -33,7 +31,7 @@ class ShowStatus(Operation):
         Argument(
             "--all",
             action="store_true",
-            help="a line for each replicated database (the default if there are shards)",
+            help="a line for each replicated database, however many; with --json, the status of each",
         ),
     )
     works_on_replica = True
@@ -43,36 +41,29 @@ class ShowStatus(Operation):
         alias, options, dialog = self.alias, self.options, self.dialog
         if options.all and options.database:
             raise WrongUsage(NOT_WITH_ALL)
-        shows_all = options.all or bool(all_shards() and not (options.database or options.json))
-        try:
-            own = get_status(alias, timeout_s=options.timeout)
-        except Unreachable:
-            if not options.json and (theirs := status_of_others(alias)) is not None:
-                dialog.say(format_status(alias, theirs, dialog.style))
-            raise
-        if not shows_all and options.json:
-            dialog.report(own, indent=2)
-        elif not shows_all:
-            dialog.say(format_status(alias, own, dialog.style))
-        statuses = {
-            each: own if each == alias else get_status(each, timeout_s=options.timeout)
-            for each in (self.aliases if shows_all or options.check else [alias])
-        }
-        if shows_all:
-            dialog.report(statuses, indent=2)
-            dialog.say(format_databases(statuses, dialog.style))
-        unhealthy = [
-            f"Database {each}: " * (len(statuses) > 1) + why
-            for each, status in statuses.items()
-            if (why := _why_check_fails(status))
-        ]
-        if options.check and unhealthy:
-            raise CommandRefused("\n".join(unhealthy))
-
-
-def _why_check_fails(status: Status) -> str:
-    health = status["health"]
-    return replica_problem(status) if health["state"] == Health.HEALTHY else health["summary"]
+        shows_all = options.all or not options.json
+        look = partial(look_at, timeout_s=options.timeout, asks_others=not options.json)
+        aliases = self.aliases if shows_all or options.check else [alias]
+        found = dict(zip(aliases, side_by_side((look, each) for each in aliases), strict=True))
+        # Without these options or shards, the exit code is about one database.
+        needs_all = options.all or options.check or all_shards()
+        needed = [found[alias], *(found.values() if needs_all else ())]
+        unreachable = next(filter(None, (each.local_problem for each in needed)), "")
+        if not shows_all and found[alias].is_local:
+            dialog.report(found[alias].status, indent=2)
+        elif shows_all and not unreachable:
+            dialog.report({name: each.status for name, each in found.items()}, indent=2)
+        site = view_of(list(found.values()))
+        if unreachable:  # The error says it.
+            site = site._replace(notes=[each for each in site.notes if each.code != "local"])
+        if any(each.source for each in site.databases):
+            dialog.say(format_site(site, dialog.style, lists_all=options.all))
+        if unreachable:
+            raise Unreachable(unreachable)
+        if options.check and site.state != Health.HEALTHY:
+            raise CommandRefused(verdict_lines(site)[0])
+        if options.check and any(why := [replica_problem(each.status) for each in site.databases]):
+            raise CommandRefused(next(filter(None, why)))
 
 
 class ShowMembers(Operation):
@@ -85,4 +76,11 @@ class ShowMembers(Operation):
         status = wait_until_open(self.alias, timeout_s=self.options.timeout)
         expected = status.get("expected", {})
         self.dialog.report({"members": status["members"], "expected": expected}, indent=2)
-        self.dialog.say(format_members(status))
+        if status["members"]:
+            self.dialog.say(format_members(status))
+        else:
+            self.dialog.warn(
+                "A replica asks a member for this list, and none answers. "
+                f"{describe_place(status).rstrip('.')}. Check the members' raftnodes and the "
+                "network, or run this command on a member."
+            )

@@ -16,10 +16,10 @@ from raftdjango.entries import MEMBERS_LEVEL, ChangeMember, HandOver, MemberRole
 from raftdjango.node.status.reports import silence_s
 from raftdjango.node.status.summary import SERVING, SILENT
 from raftdjango.ops.audit_trail import note
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.status import Unreachable, get_status, is_open, polling, wait_for_leader
-from raftdjango.ops.verbs.operation import Argument, Button, Field, Operation
+from raftdjango.ops.verbs.operation import NOT_WITH_ALL, Argument, Button, Field, Operation
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -289,17 +289,20 @@ class Promote(MemberChange):
 class Transfer(MemberChange):
     verb = "transfer"
     help = "have a member lead"
+    arguments = (NODE, Argument("--all", action="store_true", help="lead all databases"))
     request = "Asked to let {name} lead."
     button = Button(
         _("Let it lead"),
-        _("%(node)s becomes the leader of this database. Writes pause for a moment."),
+        _("%(node)s becomes the leader. Writes pause for a moment."),
         position=10,
     )
 
     @property
     def aliases(self) -> list[str]:
         """A machine is a member of all databases, but each database has a leader of its own."""
-        return [self.alias]
+        if self.options.all and self.options.database:
+            raise WrongUsage(NOT_WITH_ALL)
+        return super().aliases if self.options.all else [self.alias]
 
     @classmethod
     def suits(cls, row: MemberStatus, status: Status) -> bool:

@@ -1,48 +1,72 @@
-"""Formats a raftnode's status for `raftctl status` and `raftctl members`."""
+"""Formats the view of the site for `raftctl status` and `raftctl members`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.conf import group_of
+from raftdjango.conf import get_settings, group_of
 from raftdjango.ops.archive_status import describe_archive
-from raftdjango.ops.replicas import describe_place, describe_replicas, replica_problem
-from raftdjango.ops.status import ago, remarks, role_name
+from raftdjango.ops.replicas import describe_place, describe_replicas
+from raftdjango.ops.status import ago, role_name
 from raftdjango.ops.verbs.formatting import UNKNOWN, format_number, format_size, format_table
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from django.core.management.color import Style
 
-    from raftdjango.wire.status import HealthStatus, Status
+    from raftdjango.ops.site_view import Alarm, Site
+    from raftdjango.wire.status import Status
 
 
 STATES = {"up": "in step", "not-ready": "not ready", "unknown": "not heard"}
 """The words for those states of members that are not shown by their names."""
+DATABASES_LISTED = 10
+"""More would push the verdict off the screen."""
 
 
-def format_health(health: HealthStatus, style: Style) -> str:
-    """Return the sentence about the cluster's health, and a line for each further problem."""
+def verdict_lines(site: Site) -> list[str]:
+    """Return the verdict with the first alarm, and a line for each further alarm."""
+    if not site.alarms:
+        return [site.headline]
+    first, *others = site.alarms
+    return [_line(each) for each in (first._replace(text=site.headline), *others)]
+
+
+def _line(alarm: Alarm) -> str:
+    return " ".join(filter(None, (alarm.text, alarm.next_step, alarm.scope)))
+
+
+def format_site(site: Site, style: Style, *, lists_all: bool) -> str:
+    """Return the text of `raftctl status`: the verdict, the machines, and the databases."""
     paint: dict[str, Callable[[str], str]] = {
         Health.HEALTHY: style.SUCCESS,
         Health.DEGRADED: style.WARNING,
     }
-    others = [f"{each['text']} {each['next_step']}".rstrip() for each in health["problems"][1:]]
-    first = paint.get(health["state"], style.ERROR)(health["summary"])
-    return "\n".join([first, *map(style.WARNING, others)])
+    verdict, *alarms = verdict_lines(site)
+    lines = [paint.get(site.state, style.ERROR)(verdict), *map(style.WARNING, alarms)]
+    lines += [style.WARNING(_line(note)) for note in site.notes]
+    alias, status, *_ = site.databases[0]
+    is_single = len(site.databases) == 1 and not lists_all
+    if is_single and status["members"]:  # A closed database has none, nor has a lone replica.
+        lines += ["", *_facts(alias, status)]
+    if "replica" in status:
+        lines.append(f"this replica: {describe_place(status)}")
+    if site.machines:
+        lines += ["", format_members(status) if is_single else _format_machines(site)]
+    if shown := site.with_replicas:
+        of = "" if is_single else f" of {shown.alias}"
+        summary = describe_replicas(shown.status["replicas"])
+        lines += ["", f"replicas{of}: {summary}", "", format_tree(shown.status)]
+    if not is_single:
+        lines += ["", *_format_databases(site, None if lists_all else DATABASES_LISTED)]
+    return "\n".join(lines)
 
 
-def format_status(alias: str, status: Status, style: Style) -> str:
-    """Return the text of `raftctl status`: the health, this node, the members and the replicas."""
-    place = [f"this replica: {describe_place(status)}"] if "replica" in status else []
-    if not status["members"]:  # The raftnode cannot open the group, or reaches no member.
-        return "\n".join([format_health(status["health"], style), *place])
+def _facts(alias: str, status: Status) -> list[str]:
     leader = status.get("leader") or "none at the moment: writes wait"
     lines = [
-        format_health(status["health"], style),
-        "",
         f"cluster {status.get('cluster_id') or 'not formed yet'}, group {group_of(alias)}",
         f"asked {status.get('node')}, {role_name(status.get('role'))} in term "
         f"{status.get('term')}; "
@@ -59,36 +83,47 @@ def format_status(alias: str, status: Status, style: Style) -> str:
         )
     if archive := status.get("archive"):
         lines.append(f"archive: {describe_archive(archive)}")
-    lines += [*place, *map(style.WARNING, remarks(status)), "", format_members(status)]
-    if (replicas := status.get("replicas")) and replicas["count"]:
-        lines += ["", f"replicas: {describe_replicas(replicas)}", "", format_tree(status)]
-    return "\n".join(lines)
+    return lines
 
 
-def format_databases(statuses: Mapping[str, Status], style: Style) -> str:
-    """Return each different sentence about health, the worst first, and a table of the databases."""
-    ranks: list[str] = list(Health)
-    sentences: dict[str, list[str]] = {}
-    for alias in sorted(statuses, key=lambda each: -ranks.index(statuses[each]["health"]["state"])):
-        sentences.setdefault(format_health(statuses[alias]["health"], style), []).append(alias)
-    lines = [
-        f"{', '.join(aliases)}: " * (len(sentences) > 1) + sentence
-        for sentence, aliases in sentences.items()
-    ]
-    if problem := next(filter(None, map(replica_problem, statuses.values())), ""):
-        lines.append(style.WARNING(problem))
+def _format_machines(site: Site) -> str:
+    headings = ["", "machine", "address", "leads", "lag", "free disk", "health"]
     rows = [
         [
-            alias,
-            status["health"]["state"],
-            status.get("leader") or UNKNOWN,
-            format_number(status.get("applied_index")),
+            "*" if row["id"] == get_settings().node_id else "",
+            row["id"],
+            row["address"],
+            "no vote" if row.get("voter") is False else f"{leads} of {len(site.databases)}",
+            format_number(row["lag"]),
+            _size(row.get("free_bytes")),
+            f"{STATES.get(row['state'], row['state'])} {scope}",
         ]
-        for alias, status in statuses.items()
+        for row, leads, scope in site.machines
     ]
-    table = format_table(["database", "health", "leader", "applied"], rows, right={"applied"})
-    hint = "To see the members of one: manage.py raftctl status --database ALIAS"
-    return "\n".join([*lines, "", table, "", hint])
+    rows += [["", *each, *[UNKNOWN] * 3, "expected"] for each in site.expected.items()]
+    return format_table(headings, rows, right={"leads", "lag", "free disk"})
+
+
+def _format_databases(site: Site, limit: int | None) -> list[str]:
+    headings = ["database", "health", "leader", "applied", "size"]
+    rows = [
+        [
+            each.alias,
+            each.status["health"]["state"],
+            each.status.get("leader") or UNKNOWN,
+            format_number(each.status.get("applied_index")),
+            _size(each.size),
+        ]
+        for each in site.databases[:limit]
+    ]
+    lines = [format_table(headings, rows, right={"applied", "size"})]
+    if more := len(site.databases) - len(rows):
+        lines.append(f"and {more} more, none of them worse: manage.py raftctl status --all")
+    return [*lines, "", "To see one database: manage.py raftctl status --database ALIAS"]
+
+
+def _size(size: int | None) -> str:
+    return UNKNOWN if size is None else format_size(size)
 
 
 def format_members(status: Status) -> str:

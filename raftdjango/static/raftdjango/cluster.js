@@ -60,7 +60,7 @@
     }
 
     async function update() {
-        const response = await fetch("?live", {
+        const response = await fetch(location.search ? `${location.search}&live` : "?live", {
             redirect: "manual",
             signal: AbortSignal.timeout(PATIENCE_MS),
         });

@@ -1,40 +1,46 @@
-"""Remakes the README's picture: `python -m tests.browser.site` from the repository's folder."""
+"""Remakes the README's picture from the demo: `python -m tests.browser.site`."""
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from playwright.sync_api import sync_playwright
 
-from tests.browser.site.cluster import Sites
+from tests.browser.conftest import Demo, launch
+from tests.demo.ports import free_layout
 from tests.harness import ROOT
+from tests.waiting import TIMEOUT_S
 
 PICTURE = ROOT / "docs" / "images" / "admin.png"
+WIDTH = 1040
+
+
+def take(demo: Demo) -> None:
+    demo.command("raftctl", "backup", str(demo.folder / "backup"), "--all", "--timeout=60")
+    with sync_playwright() as driver:
+        size = {"width": WIDTH, "height": 900}
+        page = launch(driver).new_page(viewport=size, device_scale_factor=1.5)
+        page.set_default_timeout(TIMEOUT_S * 1000)
+        page.add_init_script("localStorage['django.admin.navSidebarIsOpen'] = 'false'")
+        page.goto(demo.url("n1", "admin/raftdjango/cluster/"))
+        page.fill("[name=username]", "admin")
+        page.fill("[name=password]", "admin")
+        page.keyboard.press("Enter")
+        page.wait_for_selector("[data-state=live] .raft-health.raft-healthy")
+        table = page.locator(".raft-databases").bounding_box()
+        clip = {"x": 0, "y": 0, "width": WIDTH, "height": table["y"] + table["height"] + 24}
+        page.screenshot(path=PICTURE, clip=clip, full_page=True)
 
 
 def main() -> None:
-    with TemporaryDirectory() as folder, Sites(Path(folder)) as sites, sync_playwright() as driver:
-        sites.begin()
-        if sites.leader() != "n1":
-            sites.raftctl("n1", "transfer", "n1")
-        sites.raftctl("n1", "verify")
-        program = shutil.which("chromium")
-        browser = driver.chromium.launch(executable_path=program, args=["--no-sandbox"])
-        page = browser.new_page(viewport={"width": 1040, "height": 900}, device_scale_factor=1.5)
-        page.add_init_script("localStorage['django.admin.navSidebarIsOpen'] = 'false'")
-        sites.log_in(page)
-        page.click("[data-key=backup]")
-        with page.expect_download():
-            page.click("[name=sure]")
-        page.click("text=Back to the cluster")
-        page.wait_for_selector(".raft-rows >> text=A backup")
-        page.mouse.move(0, 0)
-        members = page.locator(".raft-members").bounding_box()
-        assert members
-        clip = {"x": 0, "y": 0, "width": 1040, "height": members["y"] + members["height"] + 20}
-        page.screenshot(path=PICTURE, clip=clip, full_page=True)
+    with TemporaryDirectory() as folder:
+        demo = Demo(Path(folder), free_layout())
+        try:
+            demo.start()
+            take(demo)
+        finally:
+            demo.stop()
 
 
 if __name__ == "__main__":

@@ -1,0 +1,103 @@
+"""Finds the buttons for one database or for the whole site, and carries their operations out."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.utils.translation import gettext
+
+from raftdjango.entries import MEMBERS_LEVEL
+from raftdjango.exceptions import ReplicationError
+from raftdjango.node.status.summary import LOST, listed
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.overview import patience_s
+from raftdjango.ops.site_view import scope_of
+from raftdjango.ops.status import Unreachable
+from raftdjango.ops.verbs import BY_VERB, OPERATIONS
+from raftdjango.ops.verbs.members import MemberChange, Transfer
+from raftdjango.ops.verbs.operation import Dialog, Outcome
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from raftdjango.ops.overview import Overview
+    from raftdjango.ops.site_view import Site
+    from raftdjango.ops.verbs.operation import Offer
+
+FOR_ONE_DATABASE = {"backup", "reject"}
+"""These verbs send one file, or name one entry."""
+
+
+class Action(NamedTuple):
+    """A button, and the databases in which it can work now."""
+
+    offer: Offer
+    aliases: list[str]
+    is_chosen: bool = False
+    """Whether its link names those databases. Otherwise it is for all of its page."""
+
+    def within(self, aliases: Collection[str]) -> Action:
+        """Return the action for only these databases."""
+        return self._replace(aliases=[a for a in self.aliases if a in aliases], is_chosen=True)
+
+    @property
+    def changes_members(self) -> bool:
+        """Whether it holds for all databases, on whichever page it stands."""
+        kind = BY_VERB[self.offer.verb]
+        return issubclass(kind, MemberChange) and kind is not Transfer
+
+
+def offered(overview: Overview) -> list[Offer]:
+    """Return the buttons that can work in one database from this machine now."""
+    return [offer for operation in OPERATIONS for offer in operation.offers(overview)]
+
+
+def actions_of(site: Site) -> list[Action]:
+    """Return the buttons for the machines of a site, and for the site itself."""
+    found: dict[tuple[str, str], Action] = {}
+    for overview in site.databases:
+        for offer in offered(overview):
+            action = found.setdefault((offer.verb, offer.node), Action(offer, []))
+            action.aliases.append(overview.alias)
+    actions = [each for each in found.values() if len(site.databases) == 1 or _suits(each, site)]
+    return sorted(actions, key=lambda action: action.offer.button.position)
+
+
+def _suits(action: Action, site: Site) -> bool:
+    """Return whether one button may stand for several databases."""
+    verb, node, button, _ = action.offer
+    if verb in FOR_ONE_DATABASE:
+        return False
+    if button.is_destructive and any(a.code in LOST and a.machine == node for a in site.alarms):
+        return False  # Its writes are saved database by database.
+    if not issubclass(BY_VERB[verb], MemberChange):
+        return True
+    # If one database refuses a change of members, it is made in none.
+    return all(
+        each.can_commit(MEMBERS_LEVEL)
+        and (
+            each.alias in action.aliases
+            or not button.is_destructive
+            or all(row["id"] != node for row in each.members)
+        )
+        for each in site.databases
+    )
+
+
+def carry_out(verb: str, aliases: Sequence[str], **options: Any) -> tuple[Outcome, bool]:
+    """Run an operation in these databases until one refuses. Return the result, and if one has."""
+    kind = BY_VERB[verb]
+    if issubclass(kind, MemberChange):  # It goes through the databases by itself.
+        aliases, options = aliases[:1], options | {"all": len(aliases) > 1}
+    outcomes: list[Outcome] = []
+    for alias in aliases:
+        try:
+            outcomes.append(kind(alias, Dialog(), timeout=patience_s(), **options).run_in_admin())
+        except (CommandRefused, Unreachable, ReplicationError) as refusal:
+            words = [str(refusal), scope_of([alias])] if len(aliases) > 1 else [str(refusal)]
+            if outcomes:
+                words.append(gettext("It was done only in %s.") % listed(aliases[: len(outcomes)]))
+            return Outcome(" ".join(words)), True
+    if len(aliases) > 1:
+        return Outcome(f"{outcomes[0].text} {scope_of(aliases)}"), False
+    return outcomes[0], False

@@ -208,6 +208,12 @@ class PageTests(OperatorTestCase):
             assert len({text_of(each) for each in verdicts}) == 1
             assert one.count("<article") == many.count("<article") == 3
 
+    def test_the_tables_show_how_far_the_archive_lags(self) -> None:
+        statuses = site(files=status(archive={"lag_s": 7.2}))
+        assert "<td>7 s</td>" in self.get(statuses)
+        with site_is(statuses):
+            assert re.search(r"\nfiles .* 7 s behind\n", raftctl("status"))
+
     def test_a_dead_machine_is_started_before_it_is_replaced(self) -> None:
         alarm = self.get(site(DOWN)).partition("raft-members")[0]
         order = ["n3 is down.", "Start the raftnode on n3", "read its log", "<details>", "=replace"]

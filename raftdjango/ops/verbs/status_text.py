@@ -116,6 +116,11 @@ def _format_databases(site: Site, limit: int | None) -> list[str]:
         ]
         for each in site.databases[:limit]
     ]
+    archives = [each.status.get("archive") for each in site.databases]
+    if any(archives):
+        headings.append("archive")
+        for row, archive in zip(rows, archives, strict=False):
+            row.append(f"{archive['lag_s']:.0f} s behind" if archive else UNKNOWN)
     lines = [format_table(headings, rows, right={"applied", "size"})]
     if more := len(site.databases) - len(rows):
         lines.append(f"and {more} more, none of them worse: manage.py raftctl status --all")

@@ -393,12 +393,14 @@ class MemberFact(_message.Message):
 class MemberReport(_message.Message):
     __slots__ = ("state", "reason", "state_s", "problems", "role", "term", "commit_index", "applied_index", "uptime_s", "versions", "database_bytes", "log_bytes", "free_bytes", "sent_s", "echo_s", "silent_ms", "audit_trail_digest", "audit_trail", "reason_code", "replicas", "wall_s", "history", "differs_at", "compared_index")
     class Problem(_message.Message):
-        __slots__ = ("text", "next_step")
+        __slots__ = ("text", "next_step", "code")
         TEXT_FIELD_NUMBER: _ClassVar[int]
         NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
+        CODE_FIELD_NUMBER: _ClassVar[int]
         text: str
         next_step: str
-        def __init__(self, text: _Optional[str] = ..., next_step: _Optional[str] = ...) -> None: ...
+        code: str
+        def __init__(self, text: _Optional[str] = ..., next_step: _Optional[str] = ..., code: _Optional[str] = ...) -> None: ...
     class VersionsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]

@@ -36,6 +36,8 @@ class Health(StrEnum):
 class MemberProblem(TypedDict):
     """Something that is wrong, and what the operator should do. Both are whole sentences."""
 
+    code: str
+    """A `Kind` in lower case, or a `Cause` of the summary. Release 0.3 tells none."""
     text: str
     next_step: str
 

@@ -245,6 +245,6 @@ def test_histories_differ_where_the_logs_do(common, one, other, unknown):
 def test_the_status_names_a_wrong_clock(cluster, ahead_s, words):
     cluster["n2"].clock_ahead_s = ahead_s
     await_advice(cluster, f"The clock of n2 is {words} that of n1 and n3.", *cluster.names)
-    assert len(cluster.status("n1")["health"]["problems"]) == 1
+    assert [each["code"] for each in cluster.status("n1")["health"]["problems"]] == ["clock"]
     cluster["n2"].clock_ahead_s = 0
     await_advice_ends(cluster)

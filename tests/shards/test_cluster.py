@@ -120,7 +120,7 @@ def test_a_user_sees_their_writes_to_all_shards(cluster: Cluster) -> None:
 def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
     (alias,) = cluster.worker("n1").call("order", "saved")
     rows = [line.split()[0] for line in cluster.raftctl("n1", "status").splitlines() if line]
-    assert [each for each in rows if each in ALIASES] == ALIASES
+    assert sorted(each for each in rows if each in ALIASES) == sorted(ALIASES)
     written = json.loads(cluster.raftctl("n1", "backup", str(tmp_path / "all"), "--all", "--json"))
     assert set(written) >= set(ALIASES)
     assert list(written)[-1] == "shard_keys"

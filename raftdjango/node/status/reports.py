@@ -175,7 +175,8 @@ class MemberReports(Part):
             report.reason_code = reason.kind.name.lower()
         self._machine.describe(state, report)
         for each in condition.problems:
-            report.problems.add(text=storable(each["text"], TEXT_MAX), next_step=each["next_step"])
+            text = storable(each["text"], TEXT_MAX)
+            report.problems.add(code=each["code"], text=text, next_step=each["next_step"])
         return report
 
     def _describe_peer(self, row: MemberStatus, now: float) -> None:
@@ -244,7 +245,10 @@ def _facts_of(report: MemberReport | None, age_s: float) -> MemberStatus:
         "state": report.state,
         "reason": report.reason,
         "reason_code": reason_code(report),
-        "problems": [{"text": each.text, "next_step": each.next_step} for each in report.problems],
+        "problems": [
+            {"code": each.code, "text": each.text, "next_step": each.next_step}
+            for each in report.problems
+        ],
         "since": round(wall_time() - report.state_s - age_s),
         "uptime_s": round(report.uptime_s + age_s),
         "versions": true_versions(report.versions),

@@ -143,10 +143,18 @@ def group_of(alias: str) -> str:
     return str((options.get("raft") or {}).get("group", alias))
 
 
-def database_option(group: str) -> str:
-    """Return the `--database ALIAS ` that a command needs for a group, which may be nothing."""
-    alias = next((each for each in replicated_aliases() if group_of(each) == group), group)
-    return "" if alias == "default" else f"--database {shlex.quote(alias)} "
+def raftctl(verb: str, database: str | Path) -> str:
+    """Return the command that an advice names for a group, or for the database in a file."""
+    alias = next(
+        (each for each in replicated_aliases() if database in {group_of(each), _path(each)}),
+        database if isinstance(database, str) else "default",
+    )
+    option = "" if alias == "default" else f" --database {shlex.quote(alias)}"
+    return f"manage.py raftctl {verb}{option}"
+
+
+def _path(alias: str) -> Path:
+    return Path(str(django_settings.DATABASES[alias].get("NAME"))).absolute()
 
 
 def database_path(alias: str) -> Path:

@@ -10,7 +10,7 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.conf import lists_several_nodes
+from raftdjango.conf import lists_several_nodes, raftctl
 from raftdjango.system_tables.schema import project_tables_and_views, read_state, stored_outcome
 
 if TYPE_CHECKING:
@@ -79,13 +79,13 @@ def not_adopted(path: Path) -> str:
 def _how_to_adopt(path: Path) -> str:
     if not lists_several_nodes():
         return (
-            "Stop what uses it, and make it the cluster's: manage.py raftctl adopt. That keeps the "
+            f"Stop what uses it, and make it the cluster's: {raftctl('adopt', path)}. That keeps the "
             f"original as {path.name}.before."
         )
     return (
         f"Stop what uses it. Move it away, for instance to {path.name}.before, and if there is a "
         f"{path.name}-wal, which has its last writes, that to {path.name}.before-wal. Start the "
-        f"raftnodes, and make it the cluster's: manage.py raftctl adopt {path}.before"
+        f"raftnodes, and make it the cluster's: {raftctl('adopt', path)} {path}.before"
     )
 
 

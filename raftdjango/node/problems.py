@@ -58,7 +58,7 @@ class Kind(Enum):
     STOPPING = _OUTSIDE, _READ_THE_LOG
     STOPPED_APPLYING = (
         _HALTED | Blocks.SERVICE,
-        "Mend the cause and restart its raftnode, or resync {node}.",
+        "Mend the cause and restart its raftnode, or run: {resync} {node}.",
     )
     LACKS_RESTORED_FILE = _HALTED, "It takes a copy from a member that has applied the restore."
     EVICTED = _OUTSIDE, ""
@@ -88,7 +88,7 @@ class Kind(Enum):
     KEPT_WRITES = Blocks.NOTHING, ""
     STUCK_ENTRY = (
         Blocks.NOTHING,
-        "If it is a large migration, wait. If none ever will: manage.py raftctl reject.",
+        "If it is a large migration, wait. If none ever will: {reject}.",
     )
     DISK_LOW = Blocks.NOTHING, "Free some space there."
     OTHER_CLUSTER = Blocks.NOTHING, ""

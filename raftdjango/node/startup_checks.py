@@ -12,6 +12,7 @@ import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import not_adopted
+from raftdjango.conf import raftctl
 from raftdjango.files.durable import sync_database, write_atomically
 from raftdjango.files.permissions import first_inaccessible, this_user, why_inaccessible
 from raftdjango.node.data_dir import check_is_no_replica, check_socket_path
@@ -112,7 +113,7 @@ def check_state(
             f"Database file {path} shows entry {state.applied_index}, and showed entry "
             f"{stop_index} when this node was stopped: an older copy was put in its place. To "
             "make that copy the state of the cluster, move it away, start the raftnodes, and "
-            "say: manage.py raftctl restore FILE. If only this machine's database was lost, "
+            f"say: {raftctl('restore', identity.group)} FILE. If only this machine's database was lost, "
             "remove the copy: the node makes another from the log or takes another node's. To "
             f"have the log applied to the copy, remove {group_dir / STOP_INDEX_FILE}."
         )
@@ -124,7 +125,7 @@ def check_state(
             f"begins at {log.first_index}: what was between them is gone. Put a copy of this file "
             f"there that was made at index {index_min} or later, and start again: the log has the "
             f"rest. If there is only a file of raftctl backup, move this file and {group_dir} "
-            "away, start again, and run: manage.py raftctl adopt FILE. If the cluster has other "
+            f"away, start again, and run: {raftctl('adopt', identity.group)} FILE. If the cluster has other "
             "members, just add them to RAFTDJANGO['NODES']: this node then copies their database.",
             index_min,
         )

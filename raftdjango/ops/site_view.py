@@ -10,7 +10,6 @@ import heapq
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from django.db import DEFAULT_DB_ALIAS
 from django.utils.translation import gettext
 
 from raftdjango.node.problems import Kind
@@ -35,10 +34,6 @@ OF_NO_MACHINE = {
     for kind in (Kind.STUCK_ENTRY, Kind.ARCHIVE, Kind.ARCHIVE_IS_SHARED, Kind.ARCHIVE_HAS_THE_SITE)
 }
 """These have one cause, whichever member reports them."""
-MENDED_IN_ONE_DATABASE = {
-    kind.name.lower() for kind in (Kind.DIFFERS, Kind.STOPPED_APPLYING, Kind.STUCK_ENTRY)
-}
-"""Their advice is a command that takes the default database unless it is given another."""
 ALIASES_NAMED = 3
 
 
@@ -155,9 +150,6 @@ def _problems(overview: Overview) -> Iterator[tuple[tuple[bool, int, int], Alarm
         code, member, next_step = problem.get("code", ""), problem["member"], problem["next_step"]
         if has_no_majority and code == Cause.DOWN and member in voters:
             continue  # That alarm names it.
-        if code in MENDED_IN_ONE_DATABASE and alias != DEFAULT_DB_ALIAS:
-            option = gettext("Add --database %s to that command.") % alias
-            next_step = f"{next_step} {option}".lstrip()
         state = states.pop(member or "", "")
         alarm = Alarm(
             code, member, problem["text"], next_step, [alias], "" if code in LOST else state

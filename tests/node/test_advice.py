@@ -158,7 +158,7 @@ def the_applier_fails_and_is_restarted(cluster, patch):
 @case(Kind.STOPPED_APPLYING)
 def the_applier_fails_and_is_resynced(cluster, patch):
     stop_applying(cluster)
-    yield "n2", "or resync n2"
+    yield "n2", "raftctl resync n2"
     cluster["n2"].before_applying = None
     raftctl_resync(cluster, "n2")
 

@@ -92,7 +92,7 @@ def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, A
     text, code = status.get("not_ready_reason", ""), status.get("reason_code", "")
     reason = Problem(Kind[code.upper()], text) if text else None
     warnings = [Problem(kind, status[key]) for key, kind in WARNINGS.items() if key in status]
-    state, problems = condition_of(status["node"], reason, warnings, is_behind=is_behind)
+    state, problems = condition_of(status["node"], "default", reason, warnings, is_behind=is_behind)
     return unreported(state) | {"reason": text, "reason_code": code, "problems": problems}
 
 

@@ -150,7 +150,7 @@ class PageTests(OperatorTestCase):
     def test_names_and_messages_stay_text(self) -> None:
         self.allow("change_cluster")
         bad = '"><u>'
-        problems = [{"text": bad, "next_step": bad}]
+        problems = [{"code": "", "text": bad, "next_step": bad}]
         row = member(bad, state="differs", reason=bad, problems=problems, versions={bad: bad})
         last = {"time": 1, "node": bad, "text": bad}
         shown = status(row, expected={f"{bad}2": bad}, healed=bad, last_backup=last, group=bad)

@@ -15,7 +15,8 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.admin.activity import context_of
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, Problem
+from raftdjango.node.status.condition import condition_of
 from raftdjango.node.status.summary import down
 from raftdjango.ops import overview
 from raftdjango.ops.errors import CommandRefused
@@ -116,7 +117,12 @@ def test_the_graver_comes_first_from_whichever_database() -> None:
         "shard_5",
         "default",
     ]
-    assert shown.alarms[2].next_step == "Add --database shard_5 to that command."
+
+
+def test_an_advice_names_the_database() -> None:
+    stopped = Problem(Kind.STOPPED_APPLYING, "stopped applying")
+    (problem,) = condition_of("n2", "shard_5", stopped, [], is_behind=False).problems
+    assert problem["next_step"].endswith("manage.py raftctl resync --database shard_5 n2.")
 
 
 def test_a_site_is_as_safe_as_its_weakest_database() -> None:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from raftcore.quorum import majority
 from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.applier.restoring import FileMissing
-from raftdjango.conf import database_option
+from raftdjango.conf import raftctl
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.files.durable import replacing
 from raftdjango.node.context import Part
@@ -125,7 +125,7 @@ class LostWrites(Part):
         state.problems[Kind.LOST_WRITES] = (
             f"it has writes that the cluster has lost, from entry {min(self._differing().values())} "
             f"on{more}. Do not wipe it. Have it keep them in a file, from which they can be brought "
-            f"back: manage.py raftctl resync {database_option(state.name)}{state.machine}"
+            f"back: {raftctl('resync', state.name)} {state.machine}"
         )
 
     async def _save_and_resync(self) -> None:

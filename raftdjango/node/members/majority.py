@@ -12,6 +12,7 @@ import zlib
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
+from raftdjango.conf import raftctl
 from raftdjango.entries import RESTORE_LEVEL, Compare
 from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
 from raftdjango.node.database.divergence_marker import COPIES_MAX, DivergenceMarker
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-BY_HAND = "have it take another's copy: manage.py raftctl resync"
 HOUR_MS = 3_600_000
 
 
@@ -79,10 +79,11 @@ class MemberComparer(Comparer):
         if not odd and (unsure := diverging_tables(mine, theirs, suspect=True)):
             logger.critical(
                 "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells "
-                "which is right. On a machine whose database is wrong: manage.py raftctl resync.",
+                "which is right. On a machine whose database is wrong: %s.",
                 state.name,
                 index,
                 ", ".join(unsure),
+                raftctl("resync", state.name),
             )
             return None
         return odd if theirs else None
@@ -107,13 +108,13 @@ class MemberComparer(Comparer):
 
     def _leave_service(self) -> None:
         state, marker = self._state, self._marker
+        by_hand = f"have it take another's copy: {raftctl('resync', state.name)} {state.machine}"
         if not state.settings.auto_resync:
-            why = f"{marker.differs}; {BY_HAND} {state.machine}"
+            why = f"{marker.differs}; {by_hand}"
         elif len(marker.recent_copies(state.cluster_time_ms())) > COPIES_MAX:
             why = (
                 f"{marker.differs}, again after {COPIES_MAX} copies of another's within a day: "
-                f"find the program that writes to it, or replace the disk; then {BY_HAND} "
-                f"{state.machine}"
+                f"find the program that writes to it, or replace the disk; then {by_hand}"
             )
         else:
             self.resync(why := f"{marker.differs}; it takes another's copy")

@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import database_option
+from raftdjango.conf import raftctl
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import names
 from raftdjango.sql.virtual_tables import virtual_tables
@@ -111,8 +111,8 @@ def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts, group: str)
     if yielding.has_tables or not yielding.has_leader:
         text += (
             f"What was written to {wiped} alone exists nowhere else, so first save it on "
-            f"{yielding.url}: manage.py raftctl backup {_file(group)}. If that is the data that "
-            f"you want, run manage.py raftctl restore {_file(group)} on {staying.url}, which "
+            f"{yielding.url}: {raftctl('backup', group)} FILE. If that is the data that "
+            f"you want, run {raftctl('restore', group)} FILE on {staying.url}, which "
             "replaces the data there. "
         )
     else:
@@ -129,13 +129,8 @@ def describe_leaderless(staying: ClusterFacts, other: ClusterFacts, group: str) 
     return (
         f"there are two clusters: {_describe(staying)} and {_describe(other)}. {_name(staying)} "
         f"stays in service only while {_name(other)} has no leader. Before you wipe either, save "
-        f"what {other.url} has, which may exist nowhere else: manage.py raftctl backup "
-        + _file(group)
+        f"what {other.url} has, which may exist nowhere else: {raftctl('backup', group)} FILE"
     )
-
-
-def _file(group: str) -> str:
-    return f"{database_option(group)}FILE"
 
 
 def _name(facts: ClusterFacts) -> str:

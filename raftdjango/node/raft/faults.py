@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from raftcore.errors import EntriesLost, InvariantViolation
 from raftcore.storage.errors import LogDamaged
 from raftdjango.applier.restoring import FileMissing
+from raftdjango.conf import raftctl
 from raftdjango.files.space import is_full, is_writable, needed_to_resume, shortage
 from raftdjango.node.problems import Kind, sentence
 from raftdjango.node.raft.marks import note_lost_entries
@@ -50,17 +51,17 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
         state.problems[Kind.DAMAGED] = (
             f"its database cannot be made anew from the log, since entry {error.index} restores a "
             f"file that is gone. Stop the raftnode, move {state.database} and {state.folder} away, "
-            "start it again, and bring a backup in: manage.py raftctl adopt FILE"
+            f"start it again, and bring a backup in: {raftctl('adopt', state.name)} FILE"
         )
     else:
         logger.critical(
             "Group %s: node %s has stopped applying at index %d: %s Mend the cause and restart "
-            "the raftnode; nothing is lost. If all nodes have stopped there: manage.py raftctl "
-            "reject.",
+            "the raftnode; nothing is lost. If all nodes have stopped there: %s.",
             state.name,
             state.machine,
             state.applied_index,
             sentence(fault),
+            raftctl("reject", state.name),
         )
         state.problems[Kind.STOPPED_APPLYING] = f"stopped applying: {fault}"
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.conf import database_option
+from raftdjango.conf import raftctl
 from raftdjango.files.durable import write_atomically
 from raftdjango.wire.peer_pb2 import History
 
@@ -94,7 +94,7 @@ def first_difference(one: History, other: History) -> int:
 def how_to_bring_back(group: str, file: str) -> str:
     """Return the advice for a file with writes that the cluster has lost."""
     return (
-        "Bring the missing rows of each table back: manage.py raftctl restore "
-        f"{database_option(group)}{shlex.quote(file)} --missing-rows TABLE. Rows that were changed "
+        "Bring the missing rows of each table back: "
+        f"{raftctl('restore', group)} {shlex.quote(file)} --missing-rows TABLE. Rows that were changed "
         "or deleted, or whose keys were used again, stay as the cluster has them."
     )

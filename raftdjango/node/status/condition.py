@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.conf import raftctl
 from raftdjango.node.problems import DIFFERING, Kind, sentence
 from raftdjango.wire.status import MemberState
 
@@ -54,7 +55,7 @@ class Lateness:
 
 
 def condition_of(
-    node: str, reason: Problem | None, warnings: Sequence[Problem], *, is_behind: bool
+    node: str, group: str, reason: Problem | None, warnings: Sequence[Problem], *, is_behind: bool
 ) -> Condition:
     """Judge a node by the `reason` for which it is not ready, if any, and its other problems."""
     told = [
@@ -69,13 +70,14 @@ def condition_of(
         state = MemberState.DIFFERS if reason.kind in DIFFERING else MemberState.NOT_READY
         if reason.kind is not Kind.NO_LEADER:
             told.insert(0, (reason.kind, f"{node} is not ready: {reason.text}"))
+    commands = {verb: raftctl(verb, group) for verb in ("reject", "resync") if told}
     return Condition(
         state,
         [
             {
                 "code": kind.name.lower(),
                 "text": sentence(text),
-                "next_step": kind.next_step.format(node=node),
+                "next_step": kind.next_step.format(node=node, **commands),
             }
             for kind, text in told
         ],

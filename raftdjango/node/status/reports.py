@@ -157,7 +157,7 @@ class MemberReports(Part):
         is_catching_up = self._own.state != MemberState.UP and lag > LAG_ENTRIES_MAX
         warnings = [*state.problems.warnings(), *network_problems(status)]
         condition = condition_of(
-            state.machine, reason, warnings, is_behind=is_late or is_catching_up
+            state.machine, state.name, reason, warnings, is_behind=is_late or is_catching_up
         )
         if condition.state != self._own.state:
             self._own_since = now

@@ -46,7 +46,7 @@ class Cause(StrEnum):
     AWAITED = auto()
 
 
-LOST = (Kind.LOST_WRITES.name.lower(), Cause.OTHER_HISTORY)
+LOST = (Kind.LOST_WRITES.name.lower(), Kind.KEPT_WRITES.name.lower(), Cause.OTHER_HISTORY)
 """The codes of members that may have the last copy of a write."""
 _GRAVEST = [
     *LOST,
@@ -76,6 +76,7 @@ def summarize(status: Status) -> HealthStatus:
     lost = list(_lost_writes(status))
     others = [each for each in members if each["id"] not in {p["member"] for p in lost}]
     problems = _distinct(_problems(others, members, can_commit=outage is None))
+    lost += [each for each in problems if each["code"] in LOST]
     if conflict := status.get("other_cluster"):
         lost += [each for each in problems if conflict in each["text"]][:1]
     if outage:

@@ -28,6 +28,7 @@ from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.file_kinds import check_kind, unpack
 from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary, rewrite_triggers
+from raftdjango.ops.which_database import check_is_of, unmark
 from raftdjango.sql.integrity import describe, may_be_damage
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
@@ -61,7 +62,9 @@ def prepare_file(
     lacking = partial(space_problem, path.parent, database_path(alias))
     with _refusing(source):
         _copy(source, path, lacking, progress, is_open=is_open)
+        check_is_of(alias, path)
         with editing_copy(path) as copy:
+            unmark(copy)
             _make_replicable(source, copy, alias)
 
 

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import editing_copy
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
+from raftdjango.ops.which_database import mark
 from raftdjango.sql.integrity import find_damage
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import has_table, objects
-from raftdjango.system_tables.schema import KEY, TABLES, has_system_tables
+from raftdjango.system_tables.schema import KEY, STATE, TABLES, has_system_tables
 
 if TYPE_CHECKING:
     import sqlite3
@@ -39,11 +40,17 @@ def make_ordinary(connection: sqlite3.Connection) -> None:
     if not has_system_tables(connection):
         return
     connection.execute("BEGIN IMMEDIATE")
+    if group := _group_name(connection):
+        mark(connection, group)
     _raise_sequences(connection)
     rewrite_triggers(connection, as_declared)
     for name in TABLES:
         connection.execute(f"DROP TABLE IF EXISTS main.{name}")
     connection.execute("COMMIT")
+
+
+def _group_name(connection: sqlite3.Connection) -> str | None:
+    return connection.execute(f"SELECT max(group_name) FROM main.{STATE}").fetchone()[0]  # type: ignore[no-any-return]
 
 
 def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], str]) -> None:

@@ -14,6 +14,7 @@ from raftdjango.files.places import open_place
 
 if TYPE_CHECKING:
     import os
+    from collections.abc import Iterable
 
     from raftdjango.archive.dating import Present
     from raftdjango.archive.pieces import Piece
@@ -114,18 +115,37 @@ def wrote_beside(piece: Piece, timeline: Timeline) -> bool:
     return piece.latest_ms > began_ms + SKEW_MS
 
 
-def has_writes(timeline: Timeline) -> bool:
-    """Return whether any entry of a timeline has changed the project's data, or may have."""
+def main_group(groups: Iterable[str]) -> str:
+    """Return the group whose timeline stands for a site. Those of the others name its cluster."""
+    return min(groups, key=lambda group: (group != "default", group))
+
+
+def has_writes(timeline: Timeline, *, by_use: bool = False) -> bool:
+    """Return whether any entry of a timeline has changed the project's data, or may have.
+
+    With `by_use`, restores and the writes of `migrate` do not count.
+    """
+
+    def counts(body: object) -> bool:
+        if by_use:
+            return isinstance(body, WriteSet) and not body.fence
+        return isinstance(body, WriteSet | Restore)
+
     if not timeline.segments:
         return bool(timeline.bases)
     try:
         return any(
-            each.is_applied and isinstance(decode_command(each.command).body, WriteSet | Restore)
+            each.is_applied and counts(decode_command(each.command).body)
             for each in timeline.entries(timeline.segments[0].first, timeline.end.last)
             if each.command
         )
     except (MomentMissing, MalformedCommand):
         return True
+
+
+def has_data(timeline: Timeline) -> bool:
+    """Return whether a timeline's database has had more than `migrate` has given it."""
+    return timeline.was_filled or has_writes(timeline, by_use=True)
 
 
 def is_blank(timeline: Timeline) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import re
 import zlib
 from bisect import bisect_right
 from copy import copy
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.files.places import Place
     from raftdjango.files.progress import Progress
+
+SITE = "site"
+"""The folder of a timeline whose files are named after the cluster of the site's main database."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +97,22 @@ class Timeline:
         self.segments = sorted([*self.listed(pieces.RECENT), *self.listed(pieces.MERGED)])
         self.bases = self.listed(pieces.BASES)
 
+    def marks(self) -> set[bytes]:
+        """Return the ids that the main database's cluster has had on the writers' machines."""
+        names = self.place.list(f"{self.path}/{SITE}")[1]
+        return {bytes.fromhex(name) for name in names if re.fullmatch("[0-9a-f]{32}", name)}
+
+    def mark(self, cluster_id: bytes) -> None:
+        """Note that the timeline belongs to the site whose main database has this cluster."""
+        if not self.place.exists(name := f"{self.path}/{SITE}/{cluster_id.hex()}"):
+            self.place.save(name, io.BytesIO(b"\n"))
+
     # -- what the names tell -------------------------------------------------------------------
+
+    @property
+    def was_filled(self) -> bool:
+        """Whether it has a restore, or begins later than its log. There must be a piece."""
+        return self.start.first > 1 or any(each.kind == pieces.RESTORE for each in self.segments)
 
     @property
     def start(self) -> Piece:

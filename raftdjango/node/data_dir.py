@@ -181,6 +181,17 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
     return identity
 
 
+def cluster_ids(data_dir: Path) -> dict[str, bytes]:
+    """Return the cluster id of each group that has a folder here, or b"" if it has none yet."""
+    found = {}
+    for path in data_dir.glob("*/identity.json"):
+        with suppress(OSError, StartRefused, LogLost):
+            # Folders that were set aside have other names than their groups.
+            if (identity := _read_identity(path)).group == path.parent.name:
+                found[identity.group] = identity.cluster_id
+    return found
+
+
 def with_cluster(identity: Identity, cluster_id: bytes) -> Identity:
     """Return the identity with this cluster id."""
     return replace(identity, cluster_id=cluster_id)

@@ -18,6 +18,7 @@ from raftdjango.ops.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, Moment, Timeline
+    from raftdjango.archive.reader import Choice
 
 CATCH_UP_S, POLL_S = 15.0, 0.25
 """How long the archive may take to get the entries that this machine has applied."""
@@ -46,17 +47,28 @@ def present(alias: str) -> Present:
     return Present(now_ms(), 1000 * status.get("clock_ahead_s", 0) if status else 0)
 
 
+def parse_moment(text: str, typed_ms: int | None = None) -> tuple[int | None, int | None]:
+    """Return the log index and the time that a text may be. "latest" is neither."""
+    if (index := parse_index(text)) is None and text.strip().lower() != LATEST:
+        return None, parse_time(text, typed_ms or now_ms())
+    return index, None
+
+
 def find_moment(
-    alias: str, archive: Archive, text: str, timeline: str = "", typed_ms: int | None = None
+    alias: str,
+    archive: Archive,
+    text: str,
+    timeline: str = "",
+    typed_ms: int | None = None,
+    choice: Choice | None = None,
 ) -> Understood:
     """Return the moment of a time, a log index or "latest". Raise `ArchiveError` if it is lost.
 
-    A time such as "10 minutes ago" counts from `typed_ms`, by default from now.
+    A time such as "10 minutes ago" counts from `typed_ms`, by default from now. `choice` has
+    the timelines if they are chosen already.
     """
-    index, asked_ms = parse_index(text), None
-    if index is None and text.strip().lower() != LATEST:
-        asked_ms = parse_time(text, typed_ms or now_ms())
-    choice = choose(alias, archive, timeline)
+    index, asked_ms = parse_moment(text, typed_ms)
+    choice = choice or choose(alias, archive, timeline)
     newest, is_behind = choice.timelines[-1], False
     end = newest.end
     if index > end.last if index is not None else (asked_ms or end.latest_ms) >= end.latest_ms:

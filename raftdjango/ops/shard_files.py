@@ -47,9 +47,8 @@ def check_is_of_shard(alias: str, new: Path) -> None:
         )
 
 
-def check_keys(new: Path) -> None:
-    """Refuse a file of keys with which a key might not lead to the shard of its rows."""
-    # A shard that is added later would not have their rows.
+def check_has_shards(new: Path) -> None:
+    """Refuse keys of shards that the project lacks. One that is added later has no rows."""
     if lacking := sorted({alias for _, alias in _keys(new)}.difference(all_shards())):
         raise CommandRefused(
             gettext(
@@ -58,6 +57,11 @@ def check_keys(new: Path) -> None:
             )
             % {"lacking": ", ".join(lacking)}
         )
+
+
+def check_keys(new: Path) -> None:
+    """Refuse a file of keys with which a key might not lead to the shard of its rows."""
+    check_has_shards(new)
     for change in table_changes(database_path(KEYS_ALIAS), new):
         keeps_all = change.removed == change.changed == 0
         if change.name == KEYS_TABLE and change.before and not keeps_all:

@@ -23,20 +23,21 @@ if TYPE_CHECKING:
 STATUS_TIMEOUT_S = 3.0
 
 
-def choose(alias: str, archive: Archive, name: str = "") -> Choice:
+def choose(alias: str, archive: Archive, name: str = "", *, only_own: bool = False) -> Choice:
     """Return the timelines that `--timeline` names, or else this cluster's and its ancestors'.
 
     A machine that has no data of its own may read any, and so may one that names another archive.
+    `only_own` says that the site has data, even if this database has none.
     """
     found = archive.existing(name)
     if name:
         return Choice(found)
     own = own_timeline(alias, archive, found)
-    has_tables = has_project_tables(database_path(alias))
+    has_tables = only_own or has_project_tables(database_path(alias))
     if own is not None and (has_tables or has_writes(own)):
         return Choice(_with_ancestors(own, found), is_one_site=True)
     state = local_state(database_path(alias))
-    if has_tables and state and state.cluster_id and _is_in_settings(archive):
+    if has_tables and state and state.cluster_id and is_in_settings(archive):
         raise CommandRefused(
             gettext(
                 "The archive has nothing of this machine's cluster. See why: manage.py raftctl "
@@ -85,7 +86,8 @@ def archiving(alias: str) -> ArchiveStatus | None:
         return None
 
 
-def _is_in_settings(archive: Archive) -> bool:
+def is_in_settings(archive: Archive) -> bool:
+    """Return whether this is the archive that the project writes."""
     where = get_settings().archive
     return bool(where) and open_place(where).label == archive.place.label
 

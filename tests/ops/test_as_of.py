@@ -17,7 +17,7 @@ from django.core.management import CommandError, call_command
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.ops import as_of, rehearsal, timelines, undo
+from raftdjango.ops import as_of, rehearsal, sites, timelines, undo
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore_preview import preview
 from raftdjango.ops.verbs import backups
@@ -45,7 +45,7 @@ def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def use_database(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (as_of, timelines, undo):
+    for module in (as_of, sites, timelines, undo):
         monkeypatch.setattr(module, "database_path", lambda alias: path)
 
 
@@ -90,7 +90,6 @@ def test_history_finds_the_deletion_among_other_writes_and_says_how_to_go_back(s
         "                              shop_order                       3,660",
         "",
         "6 smaller ones are left out. To see them, narrow the time, name a --table, or raise --limit.",
-        "This is the database default alone. Name another with --database.",
         "The most rows were deleted or overwritten at index 12.",
         "To bring back the deleted rows, and keep all later writes:",
         "    manage.py raftctl restore --as-of 11 --missing-rows shop_order",

@@ -87,7 +87,7 @@ class Command(BaseCommand):
             alias = _chosen_alias(options["database"])
             if operation.needs_settings and not operation.works_on_replica:
                 _refuse_on_replica(verb)
-            operation(alias, terminal, **options).run()
+            operation(alias, terminal, **options).run_in_terminal()
         except (WrongUsage, Unreachable) as error:
             raise CommandError(_message(error), returncode=NOT_TRIED) from None
         except (CommandRefused, ArchiveError, ReplicationError) as error:

@@ -8,7 +8,7 @@ from argparse import ArgumentTypeError
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext
@@ -20,7 +20,7 @@ from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of
 from raftdjango.files.places import FIT_PLACES, get_storage, why_unfit
 from raftdjango.files.progress import no_progress
-from raftdjango.ops.as_of import find_moment, now_ms
+from raftdjango.ops.as_of import find_moment, now_ms, parse_moment
 from raftdjango.ops.audit_trail import note_backup
 from raftdjango.ops.backup import back_up, backup_order, check_not_diverged
 from raftdjango.ops.backup_storage import (
@@ -39,10 +39,12 @@ from raftdjango.ops.history.summary import summarize
 from raftdjango.ops.history.window import find_window
 from raftdjango.ops.missing_rows.plan import table_name
 from raftdjango.ops.replay import back_up_as_of, damage_met
-from raftdjango.ops.times import local_time
+from raftdjango.ops.sites import Sites
+from raftdjango.ops.times import local_time, parse_index
 from raftdjango.ops.verbs import backup_text as text
-from raftdjango.ops.verbs.formatting import format_size
+from raftdjango.ops.verbs.formatting import format_size, plain
 from raftdjango.ops.verbs.operation import (
+    EACH,
     NOT_WITH_ALL,
     NOTHING_CHANGED,
     Argument,
@@ -57,14 +59,16 @@ if TYPE_CHECKING:
 
     from raftdjango.files.places import InStorage
     from raftdjango.ops.overview import Overview
-    from raftdjango.ops.verbs.operation import Offer
+    from raftdjango.ops.verbs.operation import Dialog, Offer
 
 STANDARD_OUTPUT = "-"
 DOWNLOAD_BYTES_MAX = 100 * 1024 * 1024
 """The largest database to download. A larger one would run into the web server's timeout."""
 
 TIMES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00, "10 minutes ago", or a log index'
-AS_OF = Argument("--as-of", metavar="TIME", help=f'the moment in the archive: {TIMES}, or "latest"')
+AS_OF = Argument(
+    "--as-of", nargs="+", metavar="TIME", help=f'the moment in the archive: {TIMES}, or "latest"'
+)
 ARCHIVE = Argument(
     "--archive", metavar="PLACE", help="a folder or storage (default: the setting ARCHIVE)"
 )
@@ -88,11 +92,29 @@ _NEEDS = {
 }
 
 
+def _words(value: str | list[str] | None) -> list[str]:
+    """Return the words of a time. The shell splits one that has no quotes."""
+    return [value] if isinstance(value, str) else list(value or ())
+
+
+def _joined(words: list[str]) -> str | None:
+    return " ".join(words) if words else None
+
+
 class FileOperation(Operation):
     """An operation on a backup, which is a file or a moment of the archive."""
 
+    sites: Sites | None = None
+    """What gives the timelines, if the moment is that of a whole site."""
     typed_ms: int | None = None
     """What "10 minutes ago" counts from. With `--all` that is one time for all databases."""
+
+    def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
+        super().__init__(alias, dialog, **options)
+        words = _words(self.options.as_of)
+        if self.verb == Backup.verb and self.options.file is None and words[1:]:
+            self.options.file = words.pop()
+        self.options.as_of = _joined(words)
 
     def check_usage(self) -> None:
         """Refuse options that do not go together."""
@@ -103,7 +125,6 @@ class FileOperation(Operation):
         if options.all and (
             options.database
             or options.file == STANDARD_OUTPUT
-            or options.timeline
             or given.get("missing_rows")
             or (options.as_of or "").replace(",", "").strip().isdecimal()
         ):
@@ -115,20 +136,37 @@ class FileOperation(Operation):
                     f"{names[0]} needs {'the name of a file' if needed == 'file' else names[1]}."
                 )
 
+    def choose_site(self, *, must_be_sure: bool = False, is_member: bool = True) -> None:
+        """Let `--as-of` and `--timeline` mean one site, and one time, in all databases."""
+        options, self.typed_ms = self.options, now_ms()
+        index, time_ms = parse_moment(options.as_of, self.typed_ms)
+        if index is None:
+            self.sites = Sites(options.archive, is_member=is_member and not options.timeline)
+            is_latest = time_ms is None
+            self.sites.choose(options.timeline, time_ms, must_be_sure=must_be_sure and is_latest)
+
     def for_each(self, aliases: Iterable[str], folder: str | None) -> list[Self]:
         """Return the parts of `--all`: this operation for each database and its file."""
-        typed_ms, parts = now_ms(), []
+        if self.options.as_of and self.sites is None:
+            self.choose_site()
+        parts = []
         for alias in aliases:
-            file = folder and str(Path(folder) / f"{alias}.sqlite3")
+            file = folder and str(self._file_in(Path(folder), alias))
             parts.append(self.part(type(self), alias, database=alias, file=file))
-            parts[-1].typed_ms = typed_ms
+            parts[-1].typed_ms, parts[-1].sites = self.typed_ms, self.sites
         return parts
+
+    def _file_in(self, folder: Path, alias: str) -> Path:
+        return folder / f"{alias}.sqlite3"
 
     def write_as_of(self, path: Path) -> int:
         """Write the database of the moment `--as-of` to a file, and return its log index."""
         alias, options = self.alias, self.options
         archive = open_archive(group_of(alias), options.archive)
-        understood = find_moment(alias, archive, options.as_of, options.timeline, self.typed_ms)
+        choice = self.sites.choice(alias) if self.sites else None
+        understood = find_moment(
+            alias, archive, options.as_of, options.timeline, self.typed_ms, choice
+        )
         self.result["as_of"] = text.moment_json(understood)
         self.dialog.say(text.format_moment(options.as_of, understood))
         timeline, index = understood.moment.timeline, understood.moment.index
@@ -148,7 +186,7 @@ class Backup(FileOperation):
         "needs only the archive."
     )
     arguments = (
-        Argument("file", help="where to; - for standard output"),
+        Argument("file", nargs="?", help="where to; - for standard output"),
         Argument(
             "--all",
             action="store_true",
@@ -169,7 +207,13 @@ class Backup(FileOperation):
         permission="backup_cluster",
     )
 
+    @property
+    def for_all(self) -> str:
+        return "backup FOLDER --all" + text.source_for_all(self.options)
+
     def run(self) -> None:
+        if self.options.file is None:
+            raise WrongUsage("Name the backup's file: backup FILE, or backup FOLDER --all.")
         self.check_usage()
         if (storage := self.options.storage) is not None:
             find_storage(storage)
@@ -189,12 +233,6 @@ class Backup(FileOperation):
         self._back_up(self._find_target())
         if not self.dialog.is_stdout_taken:
             self.dialog.report(self.result)
-        others = len(self.aliases) - 1
-        if others and self.options.verbosity >= 1:
-            self.dialog.warn(
-                f"This is the database {self.alias} alone, and the project replicates {others} "
-                "more. To back up all: manage.py raftctl backup FOLDER --all"
-            )
 
     def _back_up_all(self) -> None:
         """Back up each database that can be, and then fail if one could not."""
@@ -343,9 +381,9 @@ class History(Operation):
         "with the rows that they have changed. It needs only the archive."
     )
     arguments = (
-        Argument("around", nargs="?", metavar="TIME", help=TIMES),
-        Argument("--since", metavar="TIME", help="begin at this time"),
-        Argument("--until", metavar="TIME", help="end at this time"),
+        Argument("around", nargs="*", metavar="TIME", help=TIMES),
+        Argument("--since", nargs="+", metavar="TIME", help="begin at this time"),
+        Argument("--until", nargs="+", metavar="TIME", help="end at this time"),
         Argument(
             "--table",
             action="append",
@@ -362,7 +400,7 @@ class History(Operation):
             help="show so many, preferring those that delete or update the most (default: "
             "%(default)s)",
         ),
-        *(ARCHIVE, TIMELINE),
+        *(ARCHIVE, TIMELINE, EACH),
     )
     works_on_replica = True
     after_interrupt = NOTHING_CHANGED
@@ -371,7 +409,10 @@ class History(Operation):
         alias, options, dialog = self.alias, self.options, self.dialog
         tables = {fold_case(table_name(name)): name for name in options.tables}
         archive = open_archive(group_of(alias), options.archive)
-        times = {"around": options.around, "since": options.since, "until": options.until}
+        times = self._times()
+        indexes = [parse_index(each) for each in times.values() if each]
+        if options.all and (options.timeline or any(each is not None for each in indexes)):
+            raise WrongUsage("A timeline or a log index is of one database. Leave out --all.")
         window = find_window(alias, archive, options.timeline, **times)
         with scratch() as folder:
             reader = HistoryReader(window.timeline, folder)
@@ -386,21 +427,21 @@ class History(Operation):
                     options.limit,
                 )
         unknown = [name for table, name in tables.items() if table not in reader.parents]
-        if unknown and reader.parents:
+        if unknown and options.all:
+            dialog.say(f"It had no table or model {plain(unknown[0])} then.")
+        elif unknown and reader.parents:
             raise CommandRefused(
                 f"The database had no table or model {unknown[0]} then. Write it like auth.User "
                 "or auth_user."
             )
         dialog.say(text.format_history(window, summary, reader.problems))
-        if len(self.aliases) > 1:
-            dialog.say(f"This is the database {alias} alone. Name another with --database.")
         if summary.suspect is not None:
             place = {"database": options.database, "archive": options.archive}
             timeline = window.timeline.name if len(archive.names()) > 1 else ""
             dialog.say(
                 text.format_advice(summary.suspect, reader.parents, **place, timeline=timeline)
             )
-        self.result.update(
+        self.report(
             since=local_time(window.since_ms).isoformat(),
             until=local_time(window.until_ms).isoformat(),
             timeline=window.timeline.name,
@@ -409,7 +450,22 @@ class History(Operation):
             notes=window.notes,
             problems=reader.problems,
         )
-        dialog.report(self.result)
+
+    def _times(self) -> dict[str, str | None]:
+        words = {name: _words(getattr(self.options, name)) for name in ("around", "since", "until")}
+        for each in (words["since"], words["until"]):
+            # In `history --since 13:00 14:02`, the last word is a time of its own.
+            if each[1:] and not words["around"] and _is_time(each[-1:]) and not _is_time(each):
+                words["around"].append(each.pop())
+        return {name: _joined(each) for name, each in words.items()}
+
+
+def _is_time(words: list[str]) -> bool:
+    try:
+        parse_moment(" ".join(words))
+    except CommandRefused:
+        return False
+    return True
 
 
 @contextmanager

@@ -6,11 +6,12 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftdjango.conf import replicated_aliases
 from raftdjango.ops.systemd.files import installed_env_file, write_files
 from raftdjango.ops.systemd.project import inspect_project
 from raftdjango.ops.vacuum import vacuum
 from raftdjango.ops.verbs.formatting import format_size
-from raftdjango.ops.verbs.operation import Argument, Operation
+from raftdjango.ops.verbs.operation import EACH, Argument, Operation
 
 if TYPE_CHECKING:
     from raftdjango.ops.systemd.project import Project
@@ -23,16 +24,19 @@ class Vacuum(Operation):
         "Rebuilds this machine's database file without its free pages. Stop this machine's "
         "raftnode first."
     )
+    arguments = (EACH,)
     works_on_replica = True
     after_interrupt = "The database has its rows as before."
 
     def run(self) -> None:
         done = vacuum(self.alias)
         later = "" if done.has_shrunk else " The file shrinks once its readers have finished."
-        self.dialog.report(done._asdict())
+        if not self.options.all or self.alias == replicated_aliases()[-1]:
+            later += " Start the raftnode, and wait until it is ready before you stop another."
+        self.report(**done._asdict())
         self.dialog.say(
             f"The database had {format_size(done.before)}, and has {format_size(done.after)} now."
-            f"{later} Start the raftnode, and wait until it is ready before you stop another."
+            + later
         )
 
 

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
 
 from django.core.management.color import no_style
 
+from raftdjango.archive import ArchiveError
 from raftdjango.conf import replicated_aliases
 from raftdjango.files.progress import no_progress
+from raftdjango.ops.errors import CommandRefused, WrongUsage
 
 if TYPE_CHECKING:
     from argparse import Action
@@ -23,8 +25,9 @@ if TYPE_CHECKING:
 T = TypeVar("T", bound="Operation")
 
 NOTHING_CHANGED = "Nothing was changed."
+NAME_ANOTHER = "Name another with --database."
 NOT_WITH_ALL = (
-    "--all is for all databases, so it does not go with what is for one: --database, --timeline, "
+    "--all is for all databases, so it does not go with what is for one: --database, "
     "--missing-rows, a log index, or standard output."
 )
 
@@ -42,6 +45,8 @@ class Argument:
 
 
 YES = Argument("--yes", action="store_true", help="do not ask")
+EACH = Argument("--all", action="store_true", help="each replicated database in turn")
+"""A verb that works on one database needs only to take this, and to use `Operation.report`."""
 
 
 class Field(NamedTuple):
@@ -162,6 +167,51 @@ class Operation:
     def part(self, kind: type[T], alias: str, **changes: Any) -> T:
         """Return an operation that is a step of this one, with these changes to the options."""
         return kind(alias, self.dialog, **vars(self.options) | changes)
+
+    @property
+    def for_all(self) -> str | None:
+        """The arguments of `raftctl` that do for all databases what this run does for one.
+
+        It is "" if there are none, and None if the run covers the whole site.
+        """
+        return f"{self.verb} --all" if EACH in self.arguments else None
+
+    def run_in_terminal(self) -> None:
+        """Carry it out for `raftctl`, and say so if that leaves databases out."""
+        options, is_for_all = self.options, getattr(self.options, "all", False)
+        if is_for_all and EACH in self.arguments:
+            return self._run_for_each()
+        others, command = len(replicated_aliases()) - 1, self.for_all
+        is_partial = others and command is not None and not (is_for_all or options.database)
+        if is_partial and options.verbosity >= 1:
+            self.dialog.warn(
+                f"This is the database {self.alias} alone, and the project replicates {others} "
+                "more. " + (f"For all: manage.py raftctl {command}" if command else NAME_ANOTHER)
+            )
+        return self.run()
+
+    def _run_for_each(self) -> None:
+        """Run for each database that allows it, and then fail if one did not."""
+        if self.options.database:
+            raise WrongUsage(NOT_WITH_ALL)
+        failures = []
+        for alias in self.aliases:
+            self.dialog.say(f"Database {alias}:")
+            part = self.part(type(self), alias, database=alias)
+            try:
+                part.run()
+            except (CommandRefused, ArchiveError) as refusal:
+                failures.append(f"Database {alias}: {refusal}")
+            self.result[alias] = part.result
+        self.dialog.report(self.result)
+        if failures:
+            raise CommandRefused("\n".join(failures))
+
+    def report(self, **result: object) -> None:
+        """Give the result for `--json`. With `--all` it is a part of that of all databases."""
+        self.result.update(result)
+        if not self.options.all:
+            self.dialog.report(self.result)
 
     def run(self) -> None:
         """Carry the operation out, or raise `CommandRefused`, `WrongUsage` or `Unreachable`.

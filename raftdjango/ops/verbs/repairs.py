@@ -21,6 +21,7 @@ from raftdjango.ops.recover import (
 from raftdjango.ops.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.resync import begin_resync, resync
 from raftdjango.ops.verbs.operation import (
+    EACH,
     NOTHING_CHANGED,
     YES,
     Argument,
@@ -48,6 +49,7 @@ class Verify(Operation):
         "Compares the tables of all members as of one log index, while the cluster runs. Ends "
         "with 1 if some differ, or if a member does not answer."
     )
+    arguments = (EACH,)
     after_interrupt = NOTHING_CHANGED
     button = Button(
         _("Compare databases"),
@@ -70,16 +72,17 @@ class Verify(Operation):
             each.node: {"differs": each.differing_tables, "trouble": each.error}
             for each in comparisons
         }
-        self.dialog.report({"index": index, "members": members})
+        self.report(index=index, members=members)
         self.dialog.say(f"As of index {index:,}:")
         for node, tables, error in comparisons:
             result = f"differs in {', '.join(tables)}" if tables else error or "as the others"
             self.dialog.say(f"  {node}: {result}")
         if differing := [each.node for each in comparisons if each.differing_tables]:
+            database = f" --database {self.alias}" if self.options.database else ""
             raise CommandRefused(
                 "The databases differ, most likely because another program than Django has "
                 f"written to that of {' or '.join(differing)}. To have such a machine copy "
-                f"another member's database: manage.py raftctl resync {differing[0]}."
+                f"another member's database: manage.py raftctl resync {differing[0]}{database}."
             )
         if any(each.error for each in comparisons):
             raise CommandRefused(
@@ -102,7 +105,7 @@ class Resync(Operation):
     help = "have a member copy another member's database"
     arguments = (
         Argument("node", nargs="?", metavar="id", help="which (default: this machine)"),
-        YES,
+        *(EACH, YES),
     )
     button = Button(
         _("Resync"),
@@ -123,6 +126,10 @@ class Resync(Operation):
             if has_source and member["state"] not in SILENT:
                 yield cls.offer(member["id"])
 
+    @property
+    def for_all(self) -> str:
+        return " ".join(filter(None, [self.verb, self.options.node, "--all"]))
+
     def run(self) -> None:
         node = self.options.node
         self.dialog.confirm(
@@ -135,7 +142,7 @@ class Resync(Operation):
             timeout_s=self.options.timeout,
             copy_timeout_s=RESYNC_TIMEOUT_S,
         )
-        self.dialog.report({"index": index})
+        self.report(index=index)
         self.dialog.say(
             f"{f'Node {node}' if node else 'This machine'} has copied another member's database, "
             f"and serves again at log index {index:,}."
@@ -185,6 +192,10 @@ class Reject(Operation):
         if stuck is not None and not {"applied", "silent"} & set(stuck["members"].values()):
             tables = ", ".join(stuck["tables"]) or gettext("unknown")
             yield cls.offer(index=stuck["index"], tables=tables)
+
+    @property
+    def for_all(self) -> str:
+        return ""
 
     def run(self) -> None:
         alias, options = self.alias, self.options

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -10,8 +11,11 @@ from typing import TYPE_CHECKING
 from django.db import connections
 
 from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.conf import database_path, group_of
+from raftdjango.client.local_database import has_project_tables, local_state
+from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.entries import RESTORE_LEVEL
 from raftdjango.exceptions import ReplicationError
+from raftdjango.ops import clone, empty_machine
 from raftdjango.ops.adopt_in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.as_of import wait_for_archive
 from raftdjango.ops.audit_trail import note
@@ -19,15 +23,18 @@ from raftdjango.ops.backup_storage import downloaded, find_storage
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.missing_rows.scratch import planned
 from raftdjango.ops.missing_rows.writing import RowWriter
+from raftdjango.ops.recover import node_stopped
 from raftdjango.ops.restore import begin_restore
 from raftdjango.ops.restore_preview import preview
 from raftdjango.ops.shard_files import check_keys, has_all_keys_of
+from raftdjango.ops.status import Unreachable, get_status, wait_for_leader
 from raftdjango.ops.undo import FILES_KEPT, WayBack, keep_way_back
 from raftdjango.ops.verbs import backup_text as text
 from raftdjango.ops.verbs.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation, scratch
 from raftdjango.ops.verbs.formatting import plain
 from raftdjango.ops.verbs.operation import YES, Argument, Operation
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.system_tables.schema import AppliedState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,6 +45,9 @@ REPLACES = (
     "Replaces the database of all nodes by an ordinary SQLite file, while the cluster runs. "
     "Shows first what that changes, and asks if data would be lost."
 )
+FORMING_S = 30.0
+"""How long a machine without tables waits for its cluster, which may have just been started."""
+STARTING = "Nothing was changed, since this machine's raftnode is starting. Run the command again."
 
 
 class Restore(FileOperation):
@@ -49,7 +59,8 @@ class Restore(FileOperation):
         Argument(
             "--all",
             action="store_true",
-            help="all replicated databases, from the folder that backup --all wrote or with --as-of",
+            help="all replicated databases, from a folder of backups or with --as-of; also on "
+            "empty machines whose raftnodes have not been started",
         ),
         Argument(
             "--missing-rows",
@@ -72,6 +83,15 @@ class Restore(FileOperation):
         ),
         *(AS_OF, ARCHIVE, TIMELINE, STORAGE, YES),
     )
+    after_interrupt = f"{Operation.after_interrupt} To finish it, run the command again."
+
+    @property
+    def for_all(self) -> str | None:
+        options = self.options
+        if self.verb != Restore.verb:
+            return None
+        command = "restore" + " FOLDER" * bool(options.file) + " --all"
+        return "" if options.missing_rows else command + text.source_for_all(options)
 
     def run(self) -> None:
         options = self.options
@@ -81,7 +101,9 @@ class Restore(FileOperation):
                 "file before --missing-rows."
             )
         self.check_usage()
-        if options.all:
+        if options.all and self._is_before_first_start():
+            self._begin_site()
+        elif options.all:
             self._restore_all()
         else:
             with begin_restore(self.alias, timeout_s=options.timeout) as restore:
@@ -91,14 +113,87 @@ class Restore(FileOperation):
                     self._restore_whole(restore)
         self.dialog.report(self.result)
 
+    def _is_before_first_start(self) -> bool:
+        try:
+            get_status(self.alias, timeout_s=self.options.timeout, may_start=True)
+        except Unreachable:
+            if empty_machine.is_empty_machine():
+                return True
+            raise
+        return False
+
+    def _begin_site(self) -> None:
+        """Give the data to the machine with the lowest id. Have any other wait for that one."""
+        options, dialog, settings = self.options, self.dialog, get_settings()
+        me, first, new = settings.node_id, min(settings.nodes), {}
+        with node_stopped(STARTING), clone.work_folder() as folder:
+            empty_machine.check_no_cluster_runs()
+            if me != first:
+                clone.replace_files({})
+                raise Unreachable(
+                    f"The site is not back before this command has run on {first}, which takes the "
+                    f"data. {me} will wait for them, so you can start it now: manage.py raftnode"
+                )
+            if options.as_of:
+                self.choose_site(must_be_sure=True, is_member=False)
+            for part in self.for_each(self.aliases, options.file):
+                alias, checking = part.alias, dialog.step("Checking the file")
+                self.result[alias] = part.result = {"index": None}
+                dialog.say(f"Database {alias}:")
+                with self._naming(alias), part._source() as source:
+                    new[alias] = empty_machine.make_database(alias, source, folder, checking)
+                changes = preview(Path(":memory:"), new[alias])
+                part.result.update(tables=[each._asdict() for each in changes], away=[], undo=None)
+                rows = sum(each.after or 0 for each in changes)
+                dialog.say(f"It gets the {rows:,} rows of {part._name()}.")
+            dialog.confirm(f"No cluster runs. Begin a new one on {me}, with these data?")
+            empty_machine.check_no_cluster_runs()
+            clone.replace_files(new)
+            for alias in new:
+                self.result[alias]["index"] = (
+                    local_state(new[alias]) or AppliedState()
+                ).applied_index
+                note(alias, "restore", f"The site was restored on {me}, as a new cluster.")
+        dialog.say(f"The site is back on {me}. Start its raftnode: manage.py raftnode")
+        if len(settings.nodes) > 1:
+            dialog.say(
+                "The other machines join it when they start. One that may start before this one "
+                "needs this command too, so that it waits."
+            )
+
+    def _file_in(self, folder: Path, alias: str) -> Path:
+        """Return the file of `backup --all`, or else the newest of the nightly maintenance."""
+        file = super()._file_in(folder, alias)
+        if self.options.storage is not None or os.path.exists(file):  # noqa: PTH110 - never raises
+            return file
+        return max(folder.glob(f"{group_of(alias)}-[0-9]*T[0-9]*.sqlite3"), default=file)
+
     def _restore_whole(self, restore: PendingRestore) -> None:
+        if self.options.as_of and not self.options.timeline and len(replicated_aliases()) == 1:
+            self.choose_site(must_be_sure=True)
         if self._prepare(restore):
             self.dialog.confirm(f"Replace the database of all nodes by that of {self._name()}?")
         self._replace(restore, self._send(restore))
 
+    def _await_cluster(self) -> None:
+        self.options.timeout = timeout_s = max(self.options.timeout, FORMING_S)
+        try:
+            wait_for_leader(self.alias, timeout_s=timeout_s, level=RESTORE_LEVEL)
+        except CommandRefused as refusal:
+            if not empty_machine.is_empty_machine():
+                raise
+            raise CommandRefused(
+                f"{refusal} Start the other raftnodes, and run the command again. If it has told "
+                "them to wait for this machine, stop this one's raftnode first."
+            ) from refusal
+
     def _restore_all(self) -> None:
         """Restore all databases. None is replaced before the members have the files of all."""
-        say = self.dialog.say
+        options, say = self.options, self.dialog.say
+        if not any(has_project_tables(database_path(alias)) for alias in self.aliases):
+            self._await_cluster()
+        if options.as_of:
+            self.choose_site(must_be_sure=True)
         # The keys come first, so that no shard ever has rows whose key counts as new.
         aliases = sorted(self.aliases, key=lambda alias: alias != KEYS_ALIAS)
         restores, digests, has_rows = {}, {}, False
@@ -277,6 +372,10 @@ class Adopt(Operation):
         Argument("file", nargs="?", help="its database (default: the one in DATABASES)"),
         *(STORAGE, YES),
     )
+
+    @property
+    def for_all(self) -> str | None:
+        return None if self.options.file is None else ""
 
     def run(self) -> None:
         file, storage = self.options.file, self.options.storage

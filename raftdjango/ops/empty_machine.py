@@ -1,0 +1,67 @@
+"""`restore --all` on a machine that has never been in a cluster. It makes files as `clone` does."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from django.db import connections
+from django.utils.translation import gettext
+
+from raftdjango.applier import remove_database
+from raftdjango.client.local_database import has_project_tables, local_state
+from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.node.data_dir import cluster_ids
+from raftdjango.node.link.whereabouts import BEING_CLONED, why_copy
+from raftdjango.ops import clone
+from raftdjango.ops.adopt import prepare_file
+from raftdjango.ops.adopt_in_place import make_cluster_database
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.shard_files import check_has_shards, check_is_of_shard
+from raftdjango.ops.status import Unreachable
+from raftdjango.shards.databases import KEYS_ALIAS
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.files.progress import Progress
+
+
+def is_empty_machine() -> bool:
+    """Return whether this machine of `NODES` has no data, or those of an interrupted command."""
+    settings = get_settings()
+    has_data = any(cluster_ids(settings.data_dir).values()) or any(
+        has_project_tables(path) or ((state := local_state(path)) and state.cluster_id)
+        for path in map(database_path, replicated_aliases())
+    )
+    is_interrupted = bool(why_copy(settings.data_dir, BEING_CLONED))
+    return settings.node_id in settings.nodes and (is_interrupted or not has_data)
+
+
+def check_no_cluster_runs() -> None:
+    """Refuse to begin a cluster beside one that the other machines have formed."""
+    try:
+        clone.check_is_apart({}, is_first=True)
+    except CommandRefused as refusal:
+        raise Unreachable(
+            gettext(
+                "Nothing was changed, since other machines of NODES have a cluster already. Start "
+                "this machine's raftnode, which joins them: manage.py raftnode. If they lack the "
+                "data, run this command again then."
+            )
+        ) from refusal
+
+
+def make_database(alias: str, source: Path, folder: Path, progress: Progress) -> Path:
+    """Return a new cluster's database with all rows of `source`. A clone would lose its outbox."""
+    prepared, new = folder / "prepared", folder / f"{group_of(alias)}.sqlite3"
+    prepare_file(source, prepared, alias, progress)
+    connections[alias].close()
+    check_is_of_shard(alias, prepared)
+    if alias == KEYS_ALIAS:
+        check_has_shards(prepared)
+    with closing(sqlite3.connect(":memory:")) as pages:
+        make_cluster_database(new, prepared, pages, group_of(alias))
+    remove_database(prepared)
+    return new

@@ -55,8 +55,8 @@ def check_is_of(alias: str, path: Path) -> None:
     if homes and alias not in homes:
         raise CommandRefused(
             gettext(
-                "Nothing was changed, since the file is of %(homes)s, and not of %(alias)s. Add: "
-                "--database %(home)s"
+                "Nothing was changed, since the file is no backup of %(alias)s, but of %(homes)s. "
+                "Add: --database %(home)s"
             )
             % {
                 "homes": " or ".join(homes),

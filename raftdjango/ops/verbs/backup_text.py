@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.archive.reader import described
 from raftdjango.ops.history.counting import TableCount
 from raftdjango.ops.history.summary import deleted_first
-from raftdjango.ops.times import format_time, local_time, parse_index
+from raftdjango.ops.times import format_time, local_time
 from raftdjango.ops.verbs.formatting import format_number, format_table, plain, shell_word
 
 if TYPE_CHECKING:
-    from argparse import Namespace
     from collections.abc import Mapping, Sequence
 
     from raftdjango.ops.as_of import Understood
@@ -27,17 +26,6 @@ def restore_command(*arguments: object, **options: object) -> str:
     named = [word for name, value in options.items() if value for word in (f"--{name}", value)]
     return " ".join(
         ["manage.py raftctl restore", *(shell_word(str(w)) for w in (*named, *arguments))]
-    )
-
-
-def source_for_all(options: Namespace) -> str:
-    """Return the options of a command that say where its data are, as `--all` takes them."""
-    is_index = parse_index(options.as_of or "") is not None
-    given = vars(options) | ({"as_of": "TIME"} if is_index else {})
-    return "".join(
-        f" --{name.replace('_', '-')} {shell_word(given[name])}"
-        for name in ("as_of", "archive", "timeline", "storage")
-        if given[name]
     )
 
 

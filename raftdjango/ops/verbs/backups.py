@@ -42,7 +42,7 @@ from raftdjango.ops.replay import back_up_as_of, damage_met
 from raftdjango.ops.sites import Sites
 from raftdjango.ops.times import local_time, parse_index
 from raftdjango.ops.verbs import backup_text as text
-from raftdjango.ops.verbs.formatting import format_size, plain
+from raftdjango.ops.verbs.formatting import format_size, plain, shell_word
 from raftdjango.ops.verbs.operation import (
     EACH,
     NOT_WITH_ALL,
@@ -136,6 +136,16 @@ class FileOperation(Operation):
                     f"{names[0]} needs {'the name of a file' if needed == 'file' else names[1]}."
                 )
 
+    def source_for_all(self) -> str:
+        """Return the options that say where the data are, as `--all` takes them."""
+        is_index = parse_index(self.options.as_of or "") is not None
+        given = vars(self.options) | ({"as_of": "TIME"} if is_index else {})
+        return "".join(
+            f" --{name.replace('_', '-')} {shell_word(str(given[name]))}"
+            for name in ("as_of", "archive", "timeline", "storage")
+            if given[name]
+        )
+
     def choose_site(self, *, must_be_sure: bool = False, is_member: bool = True) -> None:
         """Let `--as-of` and `--timeline` mean one site, and one time, in all databases."""
         options, self.typed_ms = self.options, now_ms()
@@ -209,7 +219,7 @@ class Backup(FileOperation):
 
     @property
     def for_all(self) -> str:
-        return "backup FOLDER --all" + text.source_for_all(self.options)
+        return "backup FOLDER --all" + self.source_for_all()
 
     def run(self) -> None:
         if self.options.file is None:

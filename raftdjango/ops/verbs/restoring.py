@@ -91,7 +91,7 @@ class Restore(FileOperation):
         if self.verb != Restore.verb:
             return None
         command = "restore" + " FOLDER" * bool(options.file) + " --all"
-        return "" if options.missing_rows else command + text.source_for_all(options)
+        return "" if options.missing_rows else command + self.source_for_all()
 
     def run(self) -> None:
         options = self.options

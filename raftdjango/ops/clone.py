@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from raftdjango.files.progress import Progress
 
 KEPT = "before-clone"
-INTERRUPTED = "raftctl clone was interrupted on this machine. Run it again."
+INTERRUPTED = "raftctl clone was interrupted on this machine, or restore --all was. Run it again."
 UNDER_WAY = (LockPlace._meta.db_table, "raft_outbox")
 """The tables of locks that the other site's processes hold, and of tasks that it sends itself."""
 
@@ -142,7 +142,7 @@ def work_folder() -> Iterator[Path]:
         yield folder
     except (sqlite3.Error, Error, EnvironmentFault, StorageError, OSError) as error:
         raise CommandRefused(
-            f"The site was not cloned: {f'{error}'.rstrip('.')}. Nothing is lost; mend that and "
+            f"The site was not made: {f'{error}'.rstrip('.')}. Nothing is lost; mend that and "
             "run the command again."
         ) from error
     finally:

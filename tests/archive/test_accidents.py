@@ -55,10 +55,10 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
         own = archived(site, "n1", folder)
 
         new.start()
-        advice = wait_until(lambda: problem(new, "has no tables"), "the empty cluster's problem")
+        advice = wait_until(lambda: problem(new, "has no data"), "the empty cluster's problem")
         new.raftctl("n1", *re.search(r"raftctl (restore .*?)\. ", advice)[1].split(), "--yes")
         assert new.worker("n1").call("items") == {"real": 0}
-        wait_until(lambda: not problem(new, "has no tables"), "the end of that problem")
+        wait_until(lambda: not problem(new, "has no data"), "the end of that problem")
 
         def writes_later():
             new.worker("n1").call("create_item", f"staging {time.monotonic()}")

@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.entries import Barrier
+from raftdjango.entries import Barrier, MigrationLock, WriteSet
 from raftdjango.node.archiving.neighbours import ACTIVE_MS, Neighbours
 from raftdjango.node.members.precedence import recovered_id
 from raftdjango.ops import timelines
@@ -212,7 +212,19 @@ def test_an_empty_cluster_is_a_problem_only_beside_a_full_timeline(shop, other, 
     assert not neighbours.site
     other("ee", "11:00")
     neighbours.look(new.timeline.name, at("12:01"))
-    assert "restore --as-of latest --all." in neighbours.site
+    assert "restore --all --as-of latest." in neighbours.site
+
+
+def test_the_problem_of_an_empty_cluster_outlasts_migrate(shop, other, tmp_path):
+    shop.flush()
+    new = other("bb", "12:00", is_empty=True)
+    neighbours = Neighbours(shop.archive, tmp_path / "bb" / "source")
+    new.apply(MigrationLock(b"holder", 10**9))
+    for table, fence in (("migrated", b"holder"), ("used", b"")):
+        create = sql(f"CREATE TABLE {table} (id integer PRIMARY KEY)")
+        new.apply(WriteSet(new.applier.state.schema_version, (create,), fence=fence)), new.flush()
+        neighbours.look(new.timeline.name, at("12:01"))
+        assert bool(neighbours.site) == bool(fence)
 
 
 def test_names_with_control_characters_stay_text(shop, tmp_path):

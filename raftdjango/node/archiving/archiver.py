@@ -27,6 +27,7 @@ from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.bases import BaseFiles
 from raftdjango.node.archiving.neighbours import Neighbours
 from raftdjango.node.archiving.segments import SegmentWriter
+from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Part
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.node.problems import DIFFERING, Blocks, Kind, sentence
@@ -81,6 +82,8 @@ class Archiver(Part):
         self._archive: Archive | None = None
         self._neighbours: Neighbours | None = None
         self._greeted: set[str] = set()
+        self._marked = ""
+        """The timeline that is known to name its site."""
         self._segments: SegmentWriter | None = None
         self._upkeep: upkeep.Upkeep | None = None
         self._waiting: deque[tuple[float, int]] = deque()
@@ -212,8 +215,6 @@ class Archiver(Part):
             if self._is_ending.wait(WRITE_S if is_begun else WRITE_S / 4):
                 break
             self._attempt("archive", self._round)
-            if self._neighbours is not None:
-                self._neighbours.recheck()
         self._attempt("archive", self._round)
 
     def _round(self) -> None:
@@ -339,7 +340,10 @@ class Archiver(Part):
         if self._archive is not None and self._segments is not None:
             self._neighbours = self._neighbours or Neighbours(self._archive, self._state.database)
             with suppress(ArchiveError):  # The survey tells of an archive that fails.
-                self._neighbours.look(self._segments.timeline.name, self._feed.clock.now_ms())
+                timeline, data_dir = self._segments.timeline, self._state.settings.data_dir
+                self._neighbours.look(timeline.name, self._feed.clock.now_ms())
+                if self._marked != timeline.name and mark_site(timeline, data_dir):
+                    self._marked = timeline.name
 
     def _survey(self) -> None:
         archive, segments = self._archive, self._segments

@@ -5,8 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from django.db import DEFAULT_DB_ALIAS
+
 from raftdjango.archive import ArchiveError, pieces
-from raftdjango.archive.reader import has_writes, is_blank, wrote_beside
+from raftdjango.archive.reader import has_data, wrote_beside
 from raftdjango.archive.timeline import local_time
 from raftdjango.client.local_database import has_project_tables
 from raftdjango.conf import replicated_aliases
@@ -25,6 +27,7 @@ class Neighbours:
 
     def __init__(self, archive: Archive, database: Path) -> None:
         self._archive, self._database = archive, database
+        self._has_data = False
         self.writers: list[str] = []
         """The timelines that other clusters write."""
         self.site = ""
@@ -49,27 +52,26 @@ class Neighbours:
         self.writers = [each.name for each in others if _is_written(each, own, now_ms)]
         self.site = self._describe_site(own, others) if others else ""
 
-    def recheck(self) -> None:
-        """End the problem of an empty cluster as soon as that has tables."""
-        if self.site and has_project_tables(self._database):
-            self.site = ""
-
     def _describe_site(self, own: Timeline, others: list[Timeline]) -> str:
-        if has_project_tables(self._database):
+        has_tables = has_project_tables(self._database)
+        # Other databases, such as a shard without tenants, may stay as `migrate` has left them.
+        if self._has_data or (has_tables and self._archive.group != DEFAULT_DB_ALIAS):
             return ""
-        for each in (own, *others):
+        own.refresh()
+        if (has_tables and not own.segments) or (own.segments and has_data(own)):
+            self._has_data = bool(own.segments)
+            return ""
+        for each in others:
             each.refresh()
-        full = [each for each in others if each.bases and not is_blank(each)]
-        if not full or has_writes(own):
+        if not (full := [each for each in others if each.bases and has_data(each)]):
             return ""
-        command = "manage.py raftctl restore --as-of latest"
-        if len(replicated_aliases()) > 1:
-            command += " --all. If the other databases have their data, replace --all by --database"
+        command = "manage.py raftctl restore --all --as-of latest"
+        if len(replicated_aliases()) > 1 and not has_tables:
+            command += ". If the other databases have their data, replace --all by --database"
         return (
-            f"This cluster has no tables, but the archive in {self._archive.place.label} has a "
+            f"This cluster has no data, but the archive in {self._archive.place.label} has a "
             f"site, up to {local_time(max(each.end.latest_ms for each in full))}. To bring that "
-            f"back, before you migrate: {command}. If this is another site, give it an ARCHIVE of "
-            "its own."
+            f"back: {command}. If this is another site, give it an ARCHIVE of its own."
         )
 
 

@@ -17,6 +17,7 @@ from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
 from raftdjango.ops.missing_rows.plan import Plan
 from raftdjango.ops.shard_files import check_is_of_shard
+from raftdjango.ops.which_database import check_is_of
 from raftdjango.sql.schema import database_path
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ def planned(
     """
     old, now = folder / "old.sqlite3", folder / "now.sqlite3"
     copy_file(source, old, progress)
+    check_is_of(live.alias, old)
     check_is_of_shard(live.alias, old)
     replication_of(live).refresh()  # A row that another machine has just deleted is gone too.
     try:

@@ -304,6 +304,10 @@ class Transfer(MemberChange):
             raise WrongUsage(NOT_WITH_ALL)
         return super().aliases if self.options.all else [self.alias]
 
+    @property
+    def for_all(self) -> str:
+        return f"transfer {self.options.node} --all"
+
     @classmethod
     def suits(cls, row: MemberStatus, status: Status) -> bool:
         return (

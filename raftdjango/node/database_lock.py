@@ -3,6 +3,9 @@
 The lock is that of a file `.NAME.lock` beside the real database, which names its holder. The
 database itself cannot have it: healing replaces that file, and closing a descriptor of it would
 release SQLite's locks. The dot keeps the lock in place if somebody deletes `NAME*`.
+
+So two hard links to one database count as two files. Refusing every file that has a second link
+would also stop a node whose file is only linked into a snapshot.
 """
 
 from __future__ import annotations

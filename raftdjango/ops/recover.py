@@ -33,6 +33,7 @@ from raftdjango.node.data_dir import (
     write_identity,
 )
 from raftdjango.node.database.applier_runner import apply_log
+from raftdjango.node.database.damage import check_file
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.database_lock import DatabaseTaken
 from raftdjango.node.errors import StartRefused
@@ -40,6 +41,7 @@ from raftdjango.node.link.client import BAD_GATEWAY, UNREACHABLE, describe_failu
 from raftdjango.node.members.precedence import recovered_id
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.sql.integrity import describe, may_be_damage
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
 
@@ -196,7 +198,12 @@ def _read_database(database: Path, node_id: str) -> tuple[AppliedState, dict[str
             with closing(connect_read_only(database)) as connection:
                 state = read_state(connection)
                 rows = read_members(connection) if state is not None else ()
-    except (sqlite3.Error, EnvironmentFault) as error:
+                # While the first connection is open, closing the check's does not checkpoint.
+                if damage := check_file(database):
+                    raise _damaged(database, damage)
+    except (sqlite3.Error, UnicodeDecodeError, EnvironmentFault) as error:
+        if may_be_damage(error):
+            raise _damaged(database, describe(error)) from error
         raise CommandRefused(
             gettext("%(path)s cannot be read: %(error)s.") % {"path": database, "error": error}
         ) from error
@@ -213,6 +220,18 @@ def _read_database(database: Path, node_id: str) -> tuple[AppliedState, dict[str
         for row in rows
         if row.url and member_name(row.node_id) != node_id
     }
+
+
+def _damaged(database: Path, damage: str) -> CommandRefused:
+    return CommandRefused(
+        gettext(
+            "Nothing was changed, since %(path)s is damaged: %(damage)s. Run this command on "
+            "another machine, or move this file away with its -wal and -shm, and put another "
+            "member's database there. If none is left, keep this file, start the raftnodes with "
+            "empty disks, and restore a backup or the archive."
+        )
+        % {"path": database, "damage": damage}
+    )
 
 
 def _open_log(folder: Path) -> WriteAheadLog:

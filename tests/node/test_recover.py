@@ -12,6 +12,7 @@ from raftcore.storage.wal import WriteAheadLog
 from raftdjango.node.errors import StartRefused
 from raftdjango.ops import recover as recovering
 from raftdjango.ops.errors import CommandRefused
+from tests.harness import damage
 from tests.node.nodes import GROUP
 from tests.node.notes import Notes, log_folder
 from tests.simulated_nodes.commands import run_command
@@ -69,6 +70,21 @@ def test_ended_in_the_middle_it_is_finished_by_the_next_run(cluster, notes, monk
     if step in {1, 2}:
         with pytest.raises(StartRefused):
             cluster.start("n1")
+    recover(cluster, "n1")
+    assert_goes_on(notes)
+
+
+@pytest.mark.parametrize("part", ["note", "raftdjango_state"])
+def test_a_damaged_database_is_refused_and_another_members_takes_its_place(cluster, notes, part):
+    damage.checkpoint(database := cluster.database("n1"))
+    damage.overwrite_root(database, part)
+    before = database.read_bytes()
+    with pytest.raises(CommandRefused, match=r"is damaged: .* another member's database"):
+        recover(cluster, "n1")
+    assert database.read_bytes() == before
+    cluster.lose_database("n1")
+    for path in cluster["n2"].folder.glob("db.*"):
+        shutil.copy(path, cluster["n1"].folder)
     recover(cluster, "n1")
     assert_goes_on(notes)
 

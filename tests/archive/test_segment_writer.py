@@ -140,3 +140,39 @@ def test_the_next_writer_gives_no_earlier_time_than_the_last_one(archive):
     Node(archive, "n2").sees(8).writes()
     times = [each.time_ms for each in archive.timelines()[0].entries(1, 8)]
     assert times == [4, 5, 6, 6, 6, 6, 7, 8]
+
+
+def test_a_timeline_that_two_histories_have_written_at_once_is_left_by_both(archive):
+    site, copy = Node(archive, "n1"), Node(archive, "n1", forks_at=4)
+    site.sees(3).writes()
+    site.sees(8), copy.sees(5)
+    site.writes(), copy.writes()
+    site.sees(9).writes(), copy.sees(10).writes()
+    assert [node.timeline.name for node in (site, copy)] == ["aa-2", "aa-3"]
+    assert Node(archive, "n1", last_index=9).sees(9).timeline.name == "aa-2"
+
+
+def test_a_new_member_finds_its_timeline_although_a_copy_has_a_newer_one(archive):
+    (site := Node(archive, "n1")).sees(9).writes()
+    Node(archive, "n1", forks_at=5).sees(12).writes()
+    new = Node(archive, "n2", first_index=20).sees(21)
+    site.sees(21).writes()
+    new.sees(22).writes()
+    assert written(archive)["aa-1"][-1] == (22, 22, "n2")
+
+
+def test_no_gap_joins_a_node_to_what_may_be_a_copys_timeline(archive):
+    Node(archive, "n1").sees(9).writes()
+    Node(archive, "n1", forks_at=5).sees(12).writes()
+    before = written(archive)
+    Node(archive, "n2", first_index=20).sees(21).writes()
+    assert written(archive) == before | {"aa-3": [(20, 21, "n2")]}
+
+
+def test_a_copy_with_the_writers_name_neither_tidies_nor_fills_its_timeline(archive):
+    Node(archive, "n1").sees(3).writes()
+    Node(archive, "n1", first_index=7).sees(9).writes()
+    before = written(archive)
+    copy = Node(archive, "n1", forks_at=5).sees(7)
+    copy.fill_gaps(lambda: None)
+    assert (copy.is_writer, written(archive)) == (False, before)

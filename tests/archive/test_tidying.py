@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import sqlite3
 from collections import deque
 from contextlib import closing, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -57,7 +59,8 @@ def make_upkeep(source, *, kept_s=10**6):
 
     def confirmed_copy(pause):
         copies.append(path := folder / "copy")
-        path.write_bytes(b"a database")
+        with closing(sqlite3.connect(path)) as copy:
+            source.connection.backup(copy)
         return nullcontext((source.last.index, path))
 
     folder = Path(database_path(source.connection)).parent
@@ -166,6 +169,16 @@ def test_damage_that_cuts_off_the_present_gets_a_new_base(source, folder, monkey
     (folder / next(iter(keeper.timeline.unusable)).name).unlink()
     run(keeper, source)
     assert not keeper.damage
+
+
+def test_no_base_is_stored_under_the_entry_of_another_history(source):
+    mine = source.apply(Barrier())
+    theirs = replace(mine, cluster_ms=mine.cluster_ms + 1)
+    write_segment(source.timeline, [theirs], after_ms=source._after_ms, machine="n1")
+    keeper, _ = make_upkeep(source)
+    with pytest.raises(ArchiveError, match=r"entry 21 of .* is not this cluster's"):
+        run(keeper, source, 2 * upkeep.BASE_EVERY_MS)
+    assert source.archive.timelines()[0].bases[-1].last == 20
 
 
 def test_a_piece_that_has_gone_is_no_damage(source, folder):

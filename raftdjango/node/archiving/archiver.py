@@ -174,7 +174,7 @@ class Archiver(Part):
 
     def _facts(self) -> ArchiveStatus:
         """Return what this node knows of the archive, for its status."""
-        now, end = self._state.now(), self._segments and self._segments.end
+        now, segments = self._state.now(), self._segments
         spans = self._upkeep.spans if self._upkeep else []
         is_whole = not self._lacks_base
         # Between two looks, the writer is taken to keep its pace.
@@ -192,9 +192,9 @@ class Archiver(Part):
             problem = f"In the archive, {self._upkeep.damage[0]} Delete it."
         return {
             "place": str(self._state.settings.archive),
-            "timeline": self._segments.timeline.name if self._segments else None,
-            "index": end.last if end else None,
-            "writer": end.machine if end else None,
+            "timeline": segments.timeline.name if segments and not segments.is_guess else None,
+            "index": (segments.own_index or None) if segments else None,
+            "writer": end.machine if segments and (end := segments.end) else None,
             "lag_s": round(lag_s, 1),
             "oldest_time": spans[0].first_ms / 1000 if spans else None,
             "complete_since": spans[-1].first_ms / 1000 if spans and is_whole else None,
@@ -242,14 +242,16 @@ class Archiver(Part):
             self._needs_survey.set()
         self._looked_at = state.now()
         if (end := self._segments.end) is not None:
-            self._feed.read_index = end.first - 2  # The last segment may be unfinished.
+            # The last segment may be unfinished, or another history's.
+            self._feed.read_index = min(end.first - 2, self._segments.own_index - 1)
 
     def _look(self, segments: SegmentWriter) -> None:
-        before, began = segments.end, self._state.now()
+        before, name, began = segments.end, segments.timeline.name, self._state.now()
         segments.look()
         self._look_s = self._state.now() - began
         self._check_lead(segments)
-        if before is None or segments.end is None or segments.end.last < before.last:
+        end, is_same = segments.end, segments.timeline.name == name
+        if before is None or end is None or end.last < before.last or not is_same:
             self._needs_survey.set()
 
     def _write(self, segments: SegmentWriter) -> None:
@@ -336,7 +338,7 @@ class Archiver(Part):
             self._attempt("neighbours", self._look_around)
 
     def _look_around(self) -> None:
-        if self._archive is not None and self._segments is not None:
+        if self._archive is not None and self._segments is not None and not self._segments.is_guess:
             self._neighbours = self._neighbours or Neighbours(self._archive, self._state.database)
             with suppress(ArchiveError):  # The survey tells of an archive that fails.
                 self._neighbours.look(self._segments.timeline.name, self._feed.clock.now_ms())

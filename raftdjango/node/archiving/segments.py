@@ -4,6 +4,9 @@ Nodes agree on no writer. Each looks at the end of the archive: the one that wro
 the others step in, one after another, when entries have waited for too long. So it does not matter
 why a writer has stopped: it may be down, cut off, or unable to reach the storage. Committed entries
 are the same on every node, so two writers only make segments overlap.
+
+A copy of the disks, and disks that were put back, have the cluster's id but another history. A node
+tells them apart by the cluster times of entries, and leaves a timeline that has one of theirs.
 """
 
 from __future__ import annotations
@@ -44,13 +47,13 @@ class SegmentWriter:
         self._written: Piece | None = None
         self._gaps: set[tuple[int, int]] = set()
         """What other writers have skipped: the entry before each gap, and its last."""
-        found = [name.partition("-") for name in archive.names()]
-        numbers = sorted((int(n) for id_, _, n in found if id_ == self._cluster), reverse=True) or [
-            1
-        ]
-        # The newest may be that of a copy of this cluster.
-        self._number = next((n for n in numbers if numbers[1:] and self._is_own(n)), numbers[0])
-        self.timeline: Timeline = archive.timeline(f"{self._cluster}-{self._number}")
+        self._compared: set[Piece] = set()
+        self._left: set[int] = set()
+        """The numbers of the timelines that have another history's entries."""
+        self._numbers = self._find_numbers()
+        self.timeline: Timeline = self._numbered(max(self._numbers, default=1))
+        self.own_index = 0
+        """The last entry of the timeline that is known to be this node's."""
         self.end: Piece | None = None
         """The segment with the last entry of the timeline."""
         self.recent = 0
@@ -65,8 +68,14 @@ class SegmentWriter:
 
     @property
     def is_writer(self) -> bool:
-        """Whether this machine wrote the end of the timeline."""
-        return self.end is not None and self.end.machine == pieces.in_names(self._machine)
+        """Whether this machine wrote the end of the timeline. A copy of it has the same name."""
+        end, name = self.end, pieces.in_names(self._machine)
+        return end is not None and end.last == self.own_index and end.machine == name
+
+    @property
+    def is_guess(self) -> bool:
+        """Whether the cluster's id has several timelines, and this one may be another history's."""
+        return self.end is not None and not self.own_index and len(self._numbers) > 1
 
     @property
     def would_leave_gap(self) -> bool:
@@ -79,12 +88,17 @@ class SegmentWriter:
         return self._feed.last_index == self.index and not (self.end and self._is_foreign(self.end))
 
     def look(self) -> None:
-        """Find the end of the timeline, or of a new one if that end is another history's."""
-        while (end := self._find_end()) and end != self._written:
-            if not self._is_foreign(end):
+        """Find the end of the timeline, or of a new one if it has another history's entries."""
+        while True:
+            if not self.own_index:
+                self._choose()
+            found = self._list()
+            if (foreign := self._compare(found)) is None:
                 break
-            self._fork(end.last - 1)
-        self.end = end
+            self._fork(foreign.last - 1)
+        # Of two writers that got equally far, all nodes take the same one for the writer.
+        self.end = max(found, key=lambda each: (each.last, each.machine), default=None)
+        self.own_index = min(self.own_index, self.end.last if self.end else 0)
 
     def check_lead(self, *, has_all_entries: bool) -> None:
         """Find out why the archive stays ahead: this node lags, or its disk was put back."""
@@ -105,7 +119,11 @@ class SegmentWriter:
 
     def write(self, before_each: Callable[[], None]) -> None:
         """Write the entries that the feed has beyond the end. `before_each` segment may raise."""
-        while self.end is not None and self.end != self._written and not self._is_whole(self.end):
+        while self.end is not None and self.end != self._written:
+            if self.is_guess and self.would_leave_gap:
+                self._fork(0)  # After a gap, no reader could tell two histories apart.
+            elif self._is_whole(self.end):
+                break
             self.look()
         feed, after, last = self._feed, self.index, self._feed.last_index
         if self.would_leave_gap:
@@ -118,12 +136,12 @@ class SegmentWriter:
             )
             after = feed.first_index - 1
         for piece in self._write(after, last, before_each, self.end.latest_ms if self.end else 0):
-            self.end = self._written = piece
+            self.end, self._written, self.own_index = piece, piece, piece.last
 
     def fill_gaps(self, before_each: Callable[[], None]) -> None:
         """Write the entries that another writer lacked, if this node has them."""
-        for after, last in sorted(self._gaps):
-            if self._feed.first_index <= after + 1 and last <= self._feed.last_index:
+        for after, last in sorted(gap for gap in self._gaps if gap[1] < self.own_index):
+            if self._feed.first_index <= after + 1:
                 list(self._write(after, last, before_each))
             self._gaps.remove((after, last))
 
@@ -146,13 +164,44 @@ class SegmentWriter:
     def _is_foreign(self, piece: Piece) -> bool:
         return self._feed.cluster_ms(piece.last) not in {None, piece.cluster_ms}
 
-    def _is_own(self, number: int) -> bool:
-        """Return whether a timeline is known to end with one of this node's entries."""
-        recent = self._archive.timeline(f"{self._cluster}-{number}").listed(pieces.RECENT)
-        end = max(recent, key=lambda each: each.last, default=None)
-        return end is not None and self._feed.cluster_ms(end.last) == end.cluster_ms
+    def _compare(self, found: list[Piece]) -> Piece | None:
+        """Return the first piece that is another history's. Two may have written at once."""
+        self._compared.intersection_update(found)
+        for piece in found:
+            if piece not in self._compared and piece.last <= self._feed.last_index:
+                if (mine := self._feed.cluster_ms(piece.last)) == piece.cluster_ms:
+                    self.own_index = max(self.own_index, piece.last)
+                elif mine is not None:
+                    return piece
+                self._compared.add(piece)
+        return None
 
-    def _find_end(self) -> Piece | None:
+    def _numbered(self, number: int) -> Timeline:
+        return self._archive.timeline(f"{self._cluster}-{number}")
+
+    def _find_numbers(self) -> set[int]:
+        found = [name.partition("-") for name in self._archive.names()]
+        return {int(number) for cluster, _, number in found if cluster == self._cluster}
+
+    def _choose(self) -> None:
+        """Go to the newest timeline that ends with one of this node's entries, if there is one."""
+        self._numbers = self._find_numbers()
+        if not (numbers := self._numbers - self._left) - {self.timeline.number}:
+            return
+        for timeline in map(self._numbered, sorted(numbers, reverse=True)):
+            end = max(timeline.listed(pieces.RECENT), key=lambda each: each.last, default=None)
+            if end is not None and self._feed.cluster_ms(end.last) == end.cluster_ms:
+                if timeline.name != self.timeline.name:
+                    self._enter(timeline)
+                return
+
+    def _enter(self, timeline: Timeline) -> None:
+        self.timeline, self.end, self._written, self.own_index = timeline, None, None, 0
+        self._checked_index = 0
+        self._gaps.clear()
+
+    def _list(self) -> list[Piece]:
+        """Return the timeline's last segments, and note the gaps between them."""
         recent = self.timeline.listed(pieces.RECENT)
         self.recent = len(recent)
         reach = self.end.last if self.end and self.end in recent else None
@@ -161,11 +210,10 @@ class SegmentWriter:
                 self._gaps.add((reach, piece.first - 1))
             reach = max(reach or 0, piece.last)
         found = recent or self.timeline.listed(pieces.MERGED)
-        # Of two writers that got equally far, all nodes take the same one for the writer.
-        end = max(found, key=lambda each: (each.last, each.machine), default=None)
         written = self._written
-        is_unlisted = written is not None and (end is None or end.last < written.last)
-        return written if written and is_unlisted and self._exists(written) else end
+        if written and all(each.last < written.last for each in found) and self._exists(written):
+            found.append(written)  # The storage does not list it yet.
+        return found
 
     def _exists(self, piece: Piece) -> bool:
         return piece not in self.timeline.unusable and self.timeline.place.exists(piece.name)
@@ -180,11 +228,9 @@ class SegmentWriter:
 
     def _fork(self, same_at_most: int) -> None:
         former = self.timeline
-        self._number += 1
-        self.timeline = self._archive.timeline(f"{self._cluster}-{self._number}")
+        self._left.add(former.number)
+        self._enter(self._numbered(max(self._left) + 1))
         self._start = min(same_at_most, self._feed.last_index - 1)
-        self.end = self._written = None
-        self._gaps.clear()
         logger.warning(
             "Group %s: the archive's timeline %s has other entries than this node. Were the disks "
             "put back to an earlier state, or does a copy of this cluster write there? This node "

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftdjango.archive import ArchiveError, pieces, tidying
 from raftdjango.archive.errors import PieceDamaged
 from raftdjango.archive.writing import write_base
+from raftdjango.client.local_database import local_state
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.files.places import Folder
 from raftdjango.node.archiving.clock import unix_ms
@@ -169,6 +170,12 @@ class Upkeep:
             self._files.drop(index)
 
     def _write_base(self, path: Path, entry: FeedEntry) -> None:
+        # Another history may have continued the timeline while the file was made.
+        if (state := local_state(path)) is None or state.time_ms != entry.cluster_ms:
+            raise ArchiveError(
+                f"A base copy is ready, but entry {entry.index} of {self.timeline.path} is not "
+                "this cluster's."
+            )
         self._check_space(path.stat().st_size)
         with path.open("rb") as file, TemporaryFile(dir=self._files.folder) as scratch:
             base = write_base(

@@ -6,6 +6,7 @@ cluster has lost. The raftnodes then leave it, but only once they have looked.
 
 from __future__ import annotations
 
+import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -13,8 +14,9 @@ from django.utils.translation import gettext
 
 from raftdjango.archive import MomentMissing
 from raftdjango.client.local_database import has_project_tables, local_state
-from raftdjango.conf import database_path
+from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.exceptions import ReplicationError
+from raftdjango.files.unix import IS_UNIX
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.status import Unreachable, get_status, polling
@@ -35,7 +37,7 @@ def check_are_own(alias: str, timeline: Timeline, index: int) -> None:
     if not state or state.cluster_id != timeline.cluster_id or not has_project_tables(database):
         return
     with suppress(Unreachable):
-        if _is_foreign(alias, timeline, index):
+        if _listens(alias) and _is_foreign(alias, timeline, index):
             raise CommandRefused(
                 gettext(
                     "The archive's timeline %(name)s has entries that are not this cluster's. "
@@ -45,6 +47,17 @@ def check_are_own(alias: str, timeline: Timeline, index: int) -> None:
                 )
                 % {"name": timeline.name}
             )
+
+
+def _listens(alias: str) -> bool:
+    """Return whether a raftnode runs. Asking for its status would wait for one to start."""
+    if not IS_UNIX:
+        return False
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(TIMEOUT_S)
+        probe.connect(str(get_settings().socket_path(group_of(alias))))
+        return True
+    return False
 
 
 def _is_foreign(alias: str, timeline: Timeline, index: int) -> bool:

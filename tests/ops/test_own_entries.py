@@ -30,6 +30,7 @@ def node(shop, monkeypatch):
         check=lambda index: own_entries.check_are_own("default", shop.timeline, index),
     )
     monkeypatch.setattr(own_entries, "database_path", lambda alias: shop.folder.with_name("source"))
+    monkeypatch.setattr(own_entries, "_listens", lambda alias: True)
     monkeypatch.setattr(own_entries, "node_client", lambda alias: node)
     monkeypatch.setattr(own_entries, "get_status", lambda alias, timeout_s: vars(node))
     monkeypatch.setattr(own_entries, "polling", lambda seconds: range(3))

@@ -2,14 +2,18 @@
 
 Cluster time never jumps, so an entry's Unix time minus its cluster time, its *offset*, is constant.
 It rises only between two terms, if cluster time has stood still because no node ran. Any other
-change is a jump of a clock. A jump that is soon taken back is mended here. Of any other, nobody can
-say which side is right, so the times that it spans have more than one meaning.
+change is a jump of a clock. Nobody can say which side of it is right, so the times that it may have
+moved have more than one meaning.
+
+Writers keep the times from running backwards, so a jump back shows as entries with equal times.
 """
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
-from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive.errors import ArchiveError
@@ -26,11 +30,11 @@ SKEW_MS = 2000
 DRIFT = 2e-4
 """How much the rates of two clocks may differ."""
 BRIEF_MS = 10 * 60_000
-"""A jump that is taken back within this time was a mistake. A writer waits so long to follow one."""
+"""How long a writer waits before it follows a jump that no majority of clocks has made."""
 SETTLED_MS = 24 * 3_600_000
 """A clock that was set back so long ago, and has stayed there, has been corrected."""
 SMALL_MS = 60_000
-"""A smaller jump may be the delay of a busy node, unless it makes the times run backwards."""
+"""A smaller jump may be the delay of a busy node, unless the times stand still or run back."""
 
 
 class Point(NamedTuple):
@@ -47,10 +51,12 @@ class Point(NamedTuple):
 
 
 class Jump(NamedTuple):
-    """Two neighbours whose offsets differ."""
+    """Two entries whose offsets differ, or between which the times have stood still."""
 
     before: Point
     after: Point
+    held_ms: int = 0
+    """For how long the entries after `before` have its time."""
 
     @property
     def size_ms(self) -> int:
@@ -61,14 +67,14 @@ class Jump(NamedTuple):
     def is_noticeable(self) -> bool:
         """Whether this is more than the noise of clocks that are right."""
         elapsed_ms = self.after.cluster_ms - self.before.cluster_ms
-        return abs(self.size_ms) > SKEW_MS + DRIFT * elapsed_ms
+        return max(abs(self.size_ms), self.held_ms) > SKEW_MS + DRIFT * elapsed_ms
 
 
 class Doubt(NamedTuple):
     """Times of day that the clocks of these offsets give to different entries."""
 
     since_ms: int
-    until_ms: int
+    until_ms: float
     offsets: tuple[int, int]
     why: str
 
@@ -100,16 +106,15 @@ class Dating:
     def __init__(self, timeline: Timeline, *wanted_ms: int, present: Present | None = None) -> None:
         """`wanted_ms` are the times that will be asked for."""
         self._timeline = timeline
-        self._mended: list[tuple[range, int]] = []
-        """Entries whose times are wrong, and by how much."""
-        self._doubts: list[Doubt] = []
-        self._judge(list(self._jumps(wanted_ms)))
+        jumps = list(self._jumps(wanted_ms))
+        around = zip([None, *jumps], jumps, [*jumps[1:], None], strict=False)
+        self._doubts = [self._doubt(*each) for each in around if self._is_of_a_clock(each[1])]
         if present is not None:
             self._compare_with(*present)
 
     def time_of(self, index: int, recorded_ms: int) -> int:
         """Return the time of an entry, given the one that the archive has for it."""
-        return recorded_ms - sum(size_ms for wrong, size_ms in self._mended if index in wrong)
+        return recorded_ms
 
     def moment(self, time_ms: int) -> Moment:
         """Return the moment after the last entry up to a time. Refuse one that is in doubt."""
@@ -129,20 +134,14 @@ class Dating:
 
     def meaning(self, time_ms: int) -> Meaning:
         """Return the entries that may have been the last at a time."""
-
-        def is_needed(piece: Piece) -> bool:
-            return piece.earliest_ms <= time_ms < piece.latest_ms or any(
-                piece.first < wrong.stop and wrong.start <= piece.last for wrong, _ in self._mended
-            )
-
         last, following = None, self._timeline.end.last + 1
         for piece, first in self._timeline.without_overlaps():
-            points = self._read(piece, first) if is_needed(piece) else []
+            points = piece.earliest_ms <= time_ms < piece.latest_ms and self._read(piece, first)
             for point in points or [Point(first, 0, piece.earliest_ms), _end_of(piece)]:
-                if (mended_ms := self.time_of(point.entry, point.time_ms)) > time_ms:
+                if point.time_ms > time_ms:
                     following = point.entry
                     break
-                last = point._replace(time_ms=mended_ms)
+                last = point
             else:
                 continue
             break
@@ -176,93 +175,80 @@ class Dating:
 
     # -- jumps ---------------------------------------------------------------------------------
 
-    def _jumps(self, wanted_ms: tuple[int, ...]) -> Iterator[Jump]:
+    def _points(self, wanted_ms: tuple[int, ...]) -> Iterator[Point]:
+        """Yield the end of each piece, and all entries of those that may have a jump."""
         last = None
         for piece, first in self._timeline.without_overlaps():
-            is_plain = (
-                last is not None
-                and piece.earliest_ms >= last.time_ms - SKEW_MS
-                and not Jump(last, _end_of(piece)).is_noticeable
-                and not any(piece.earliest_ms <= each < piece.latest_ms for each in wanted_ms)
+            end = _end_of(piece)
+            is_plain = last is not None and (
+                last.time_ms == piece.earliest_ms == piece.latest_ms
+                or (
+                    piece.earliest_ms >= last.time_ms - SKEW_MS
+                    and not Jump(last, end).is_noticeable
+                )
             )
-            for point in (not is_plain and self._read(piece, first)) or [_end_of(piece)]:
-                if last is not None and (jump := Jump(last, point)).is_noticeable:
-                    yield jump
-                last = point
+            is_wanted = any(piece.earliest_ms <= each < piece.latest_ms for each in wanted_ms)
+            points = ((is_wanted or not is_plain) and self._read(piece, first)) or [end]
+            yield from points
+            last = points[-1]
 
-    def _judge(self, jumps: list[Jump]) -> None:
-        """Match each fall with the rise that explains it best. One of the two is wrong."""
-        rises = [each for each in jumps if each.size_ms > 0]
-        for fall in [each for each in jumps if each.size_ms < 0]:
-            enough = [each for each in rises if each.size_ms + fall.size_ms >= -2 * SKEW_MS]
-            if (rise := min(enough, key=partial(_unlikeness, fall), default=None)) is None:
-                self._doubt(fall)
-                continue
-            first, second = sorted([rise, fall])
-            if (
-                _cancel(rise, fall)
-                and second.before.cluster_ms - first.after.cluster_ms <= BRIEF_MS
-                and jumps.index(second) == jumps.index(first) + 1
-            ):
-                self._mended.append((range(first.after.entry, second.after.entry), first.size_ms))
-                rises.remove(rise)
-            else:
-                self._doubt(fall, rise)
-        for rise in rises:
-            if rise.size_ms > SMALL_MS and not self._may_be_outage(rise):
-                self._doubt(rise)
+    def _jumps(self, wanted_ms: tuple[int, ...]) -> Iterator[Jump]:
+        runs = [[*run] for _, run in groupby(self._points(wanted_ms), attrgetter("time_ms"))]
+        for run, following in zip(runs, [*runs[1:], runs[-1][-1:]], strict=True):
+            jump = Jump(run[0], following[0], run[-1].cluster_ms - run[0].cluster_ms)
+            if jump.is_noticeable:
+                yield jump
 
-    def _doubt(self, jump: Jump, *related: Jump) -> None:
-        """Note the times that a jump spans, with the one that may take it back or be taken back."""
-        before, after = jump
-        if abs(jump.size_ms) > SMALL_MS:
-            times = [
-                each.after.cluster_ms + side.offset_ms for each in (jump, *related) for side in each
-            ]
-            end_ms = self._timeline.end.cluster_ms
-            is_still_back = jump.size_ms < 0 and all(each < jump for each in related)
-            if is_still_back and end_ms - after.cluster_ms < SETTLED_MS:
-                times.append(end_ms + before.offset_ms)
-            since_ms, until_ms = min(times) - BRIEF_MS, max(times)
-        elif after.time_ms < before.time_ms - SKEW_MS:
-            since_ms, until_ms = after.time_ms, before.time_ms
-        else:
-            return
+    def _is_of_a_clock(self, jump: Jump) -> bool:
+        """Return whether neither a busy node nor an outage explains a jump."""
+        before, after, held_ms = jump
+        if jump.size_ms < -SMALL_MS or max(held_ms, before.time_ms - after.time_ms) > SKEW_MS:
+            return True
+        if jump.size_ms > SMALL_MS:
+            with suppress(MomentMissing):
+                # A term's first entry may have the time of the last term.
+                first, *_, last = self._timeline.entries(before.entry, after.entry)
+                return first.term == last.term and first.command is not None
+        return False
+
+    def _doubt(self, earlier: Jump | None, jump: Jump, later: Jump | None) -> Doubt:
+        """Return the times that a jump may have moved, given the jumps before and after it."""
+        before, after, _ = jump
+        offsets = before.offset_ms, after.offset_ms
+        since_ms = before.cluster_ms + min(offsets) - BRIEF_MS * (abs(jump.size_ms) > SMALL_MS)
+        until_ms: float = after.cluster_ms + max(offsets)
+        if (back_ms := -jump.size_ms) > SMALL_MS:
+            # The clock was ahead since it last rose as far, or is behind until it next does.
+            earlier, later = (
+                each if each and each.size_ms >= back_ms - 2 * SKEW_MS else None
+                for each in (earlier, later)
+            )
+            if earlier:
+                since_ms = min(since_ms, earlier.before.time_ms - BRIEF_MS)
+            elif not later:
+                since_ms = 0
+            if later:
+                until_ms = max(until_ms, later.after.time_ms)
+            elif not earlier and self._timeline.end.cluster_ms - after.cluster_ms < SETTLED_MS:
+                until_ms = math.inf
         why = (
-            f"A machine's clock has jumped at log index {after.entry}, from "
-            f"{local_time(after.time_ms - jump.size_ms)} to {local_time(after.time_ms)}."
+            f"A machine's clock has jumped after log index {before.entry}, which has the time "
+            f"{local_time(before.time_ms)}."
         )
-        self._doubts.append(Doubt(since_ms, until_ms, (before.offset_ms, after.offset_ms), why))
+        return Doubt(since_ms, until_ms, offsets, why)
 
     def _compare_with(self, now_ms: int, ahead_ms: int) -> None:
         """Doubt all times if this machine's clock has made a jump that no entry shows yet."""
-        end = self._timeline.end
-        end_ms = self.time_of(end.last, end.latest_ms)
+        end = _end_of(self._timeline.end)
         if abs(ahead_ms) <= SMALL_MS:
-            ahead_ms = min(now_ms - end_ms, 0)
+            ahead_ms = min(now_ms - end.time_ms, 0)
         if abs(ahead_ms) > SMALL_MS:
             why = (
                 f"This machine's clock shows {local_time(now_ms)}, and by the archive's it is "
                 f"{local_time(now_ms - ahead_ms)}."
             )
-            offset_ms = end_ms - end.cluster_ms
-            self._doubts.append(Doubt(0, now_ms, (offset_ms, offset_ms + ahead_ms), why))
-
-    def _may_be_outage(self, rise: Jump) -> bool:
-        """Return whether a term may begin there. Its first entry may have the time of the last."""
-        with suppress(MomentMissing):
-            before, *_, after = self._timeline.entries(rise.before.entry, rise.after.entry)
-            return before.term != after.term or before.command is None
-        return True
+            self._doubts.append(Doubt(0, now_ms, (end.offset_ms, end.offset_ms + ahead_ms), why))
 
 
 def _end_of(piece: Piece) -> Point:
     return Point(piece.last, piece.cluster_ms, piece.latest_ms)
-
-
-def _cancel(one: Jump, other: Jump) -> bool:
-    return abs(one.size_ms + other.size_ms) <= 2 * SKEW_MS
-
-
-def _unlikeness(fall: Jump, rise: Jump) -> tuple[bool, int]:
-    return not _cancel(fall, rise), abs(rise.after.cluster_ms - fall.after.cluster_ms)

@@ -53,11 +53,3 @@ def test_reports_that_come_late_are_no_jump_but_a_correction_of_all_clocks_is():
     assert machine.errors(2, 0, 0) == machine.errors(2, -9000, -9000) == [0]
     machine.ahead_ms = HOURS
     assert machine.errors(10, HOURS, HOURS) == [0, HOURS]
-
-
-def test_a_node_that_starts_with_its_clock_behind_goes_on_from_its_last_time():
-    machine = Machine(-HOURS)
-    machine.clock.resume(START_MS - 20_000)
-    assert machine.errors(10) == [-20_000]
-    machine.ahead_ms = 0
-    assert machine.errors(1) == [0]

@@ -189,12 +189,9 @@ def test_times_are_those_of_the_commit_by_this_clock():
     times.observe(2, cluster_ms=200, applied_at_ms=8000)  # It has waited for the applier.
     times.read_clock(0)
     assert [times.time_of(2, each, None) for each in (100, 200)] == [5_001_100, 5_001_200]
-    clock.wall -= 3  # This is noise.
-    times.read_clock(0)
-    assert times.time_of(2, 201, None) == 5_001_200
     clock.wall -= 3_000_000  # The clock was set.
     times.read_clock(0)
-    assert times.time_of(2, 300, None) == 2_001_297
+    assert times.time_of(2, 300, None) == 2_001_300
 
 
 def test_entries_from_before_an_outage_keep_their_time():

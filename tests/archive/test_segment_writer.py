@@ -135,11 +135,28 @@ def test_a_node_that_restarts_stays_in_its_timeline_although_a_copy_has_a_newer_
     assert ([*written(archive)], restarted.timeline.name) == (["aa-1", "aa-2"], "aa-1")
 
 
-def test_the_next_writer_gives_no_earlier_time_than_the_last_one(archive):
-    Node(archive, "n1", ahead_ms=3).sees(3).writes()
-    Node(archive, "n2").sees(8).writes()
-    times = [each.time_ms for each in archive.timelines()[0].entries(1, 8)]
-    assert times == [4, 5, 6, 6, 6, 6, 7, 8]
+@pytest.mark.parametrize(
+    ("ahead_ms", "later"),
+    [(3, [6, 6, 6, 7]), (3 * 3_600_000, [10_800_003] * 4), (365 * 86_400_000, [4, 5, 6, 7])],
+    ids=["noise", "hours", "a year"],
+)
+@pytest.mark.parametrize("writer", ["n1", "n2"])
+def test_times_stand_still_for_a_clock_that_is_behind_them_by_up_to_a_day(
+    archive, ahead_ms, later, writer
+):
+    Node(archive, "n1", ahead_ms=ahead_ms).sees(3).writes()
+    node = Node(archive, writer)
+    node.sees(5).writes(), node.sees(7).writes()
+    assert [each.time_ms for each in archive.timelines()[0].entries(4, 7)] == later
+
+
+def test_times_stand_still_within_a_segment_too(archive):
+    node = Node(archive, "n1").sees(3)
+    node.feed.read = lambda after, bytes_max: [
+        FeedEntry(index, 1, 10 * index, time_ms, None) for index, time_ms in enumerate((5, 9, 7), 1)
+    ]
+    node.writes()
+    assert [each.time_ms for each in archive.timelines()[0].entries(1, 3)] == [5, 9, 9]
 
 
 def test_a_timeline_that_two_histories_have_written_at_once_is_left_by_both(archive):

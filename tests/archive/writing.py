@@ -59,6 +59,8 @@ class ArchivedDatabase:
         self._after_ms = -1
         self.clock_ms = 0
         """How far the writer's clock is ahead."""
+        self.holds_time = False
+        """Whether the times stand still while that clock is behind them. 0.3 let them run back."""
         nodes = (("n1", "http://127.0.0.1:7001"),)
         self.apply(FormCluster(cluster_id, group, nodes), RaiseLevel(LEVEL), time_ms=time_ms)
         self.base()
@@ -72,7 +74,7 @@ class ArchivedDatabase:
         """
         term = self.last.term + (time_ms is not None)
         self._now_ms = self._now_ms + 1000 if time_ms is None else time_ms
-        time_ms = self._now_ms + self.clock_ms
+        time_ms = max(self._now_ms + self.clock_ms, self.holds_time * self.last.time_ms)
         log = []
         for index, body in enumerate(bodies, self.last.index + 1):
             cluster_ms = self.last.cluster_ms + 1000

@@ -1,10 +1,11 @@
-"""In an archive with wrong times, as 0.3 wrote them, a time gives the right rows or a refusal."""
+"""In an archive with the times of a wrong clock, a time gives the right rows or a refusal."""
 
 from __future__ import annotations
 
 import json
 import re
 from collections import deque
+from contextlib import closing
 
 import pytest
 from django.core.management import CommandError
@@ -15,11 +16,17 @@ from raftdjango.entries import Barrier
 from raftdjango.ops import as_of
 from raftdjango.ops.times import format_time
 from tests.applier.replica import sql
-from tests.ops.archives import at, contents_of
+from tests.ops.archives import Shop, at, contents_of
 from tests.ops.test_as_of import raftctl, shop  # noqa: F401
 
 # ruff: noqa: F811 - the fixture
 HOURS = 3 * 3_600_000
+
+
+@pytest.fixture(autouse=True)
+def _without_a_raftnode(monkeypatch):
+    """Each command would wait seconds for one."""
+    monkeypatch.setattr(as_of, "archiving", lambda alias: None)
 
 
 def orders(shop, count, pause_s=0):
@@ -28,7 +35,7 @@ def orders(shop, count, pause_s=0):
     for number in range(count):
         shop.idle(pause_s)
         index = shop.order()
-        times[index] = shop.last.time_ms - shop.clock_ms
+        times[index] = shop._now_ms
         if number % 2:
             shop.flush()
     return times
@@ -48,7 +55,7 @@ def listed(*arguments):
 
 
 @pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS, -(10**12)])
-def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_found_at_its_true_time(
+def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_listed_and_its_index_offered(
     shop, tmp_path, wrong_ms
 ):
     orders(shop, 5, 60)
@@ -58,10 +65,11 @@ def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_found_at_its_true_tim
     deletion = shop.write(sql("DELETE FROM shop_order"))
     deleted_ms, shop.clock_ms = shop.last.time_ms - wrong_ms, 0
     orders(shop, 4, 2)
-    raftctl("backup", tmp_path / "then", "--as-of", format_time(deleted_ms - 3000))
-    assert contents_of(tmp_path / "then") == shop.states[before]
+    with pytest.raises(CommandError, match="give --as-of an index") as refusal:
+        raftctl("backup", tmp_path / "then", "--as-of", format_time(deleted_ms - 3000))
+    assert before in offered(refusal.value)
     for around in (format_time(deleted_ms), deletion):
-        assert listed(around)[deletion] == format_time(deleted_ms).replace(" ", "T")
+        assert deletion in listed(around)
 
 
 @pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS])
@@ -70,7 +78,9 @@ def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_found_at_its_true_tim
     [(1, "back"), (400, "back"), (4000, "back"), (4000, "from a start"), (400, "stays")],
 )
 @pytest.mark.parametrize("is_merged", [False, True])
-def test_no_true_time_gives_another_entry(shop, wrong_ms, pause_s, story, is_merged):
+@pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
+def test_no_true_time_gives_another_entry(shop, wrong_ms, pause_s, story, is_merged, holds_time):
+    shop.holds_time = holds_time
     times = orders(shop, 5, 5000)
     if story == "from a start":
         restarted_ms, shop.clock_ms = shop.last.time_ms + 600_000, wrong_ms
@@ -93,11 +103,30 @@ def test_no_true_time_gives_another_entry(shop, wrong_ms, pause_s, story, is_mer
             found = offered(error)
         assert index in found
         answered += found == [index]
-    assert answered == len(times) if pause_s == 1 else answered
+    assert answered or story == "stays"
+
+
+@pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
+def test_a_clock_that_was_ahead_from_the_first_entry_puts_all_earlier_times_in_doubt(
+    tmp_path, holds_time
+):
+    with closing(Shop(tmp_path)) as shop:
+        shop.holds_time = holds_time
+        times = {index: time_ms - HOURS for index, time_ms in orders(shop, 8, 5000).items()}
+        shop.clock_ms = -HOURS
+        later = {index: time_ms - HOURS for index, time_ms in orders(shop, 24, 5000).items()}
+    choice = Choice(shop.archive.timelines())
+    for index, time_ms in times.items():
+        with pytest.raises(ArchiveError) as refusal:
+            choice.at_time(time_ms + 500)
+        assert index in offered(refusal.value)
+    assert choice.at_time(later[max(later)] + 500).index == max(later)
 
 
 @pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS])
-def test_history_omits_nothing_where_a_time_is_in_doubt(shop, tmp_path, wrong_ms):
+@pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
+def test_history_omits_nothing_where_a_time_is_in_doubt(shop, tmp_path, wrong_ms, holds_time):
+    shop.holds_time = holds_time
     orders(shop, 2, 60)
     shop.clock_ms = wrong_ms
     times = orders(shop, 6, 400)
@@ -106,7 +135,9 @@ def test_history_omits_nothing_where_a_time_is_in_doubt(shop, tmp_path, wrong_ms
         assert index in listed(format_time(time_ms))
         assert index in listed(index)
     assert {*times} <= {*listed("--since", 4, "--until", max(times))}
-    assert "A machine's clock has jumped at log index 6" in raftctl("history", format_time(time_ms))
+    assert "A machine's clock has jumped after log index 5" in raftctl(
+        "history", format_time(time_ms)
+    )
 
     backup = ["backup", tmp_path / "then", "--as-of"]
     with pytest.raises(CommandError, match="give --as-of an index") as refusal:

@@ -41,7 +41,6 @@ class SteadyClock:
         self._boot_ms = wall_ms() - uptime_ms()
         self.was_confirmed = False
         """Whether a majority of clocks has agreed with it yet."""
-        self._is_least = False
         self._jumped: tuple[int, int] | None = None
         """Since which uptime the clocks are elsewhere, and the time of boot that they give."""
 
@@ -52,12 +51,6 @@ class SteadyClock:
     def ahead_ms(self) -> int:
         """Return how far this machine's own clock is ahead."""
         return self._wall_ms() - self.now_ms()
-
-    def resume(self, time_ms: int) -> None:
-        """Do not go back before a time that an earlier run has given to an entry."""
-        if (behind_ms := time_ms - self.now_ms()) > SKEW_MS:
-            self._boot_ms += behind_ms
-            self._is_least = True
 
     def compare(self, others_ms: Sequence[int]) -> None:
         """Read this machine's clock, given what those of other members show now."""
@@ -73,8 +66,7 @@ class SteadyClock:
         if (
             abs(best - self._boot_ms) <= SKEW_MS
             or (is_majority and not self.was_confirmed)
-            or (self._is_least and best > self._boot_ms)
             or uptime - self._jumped[0] >= (CONFIRMED_MS if is_majority else BRIEF_MS)
         ):
-            self._boot_ms, self._is_least, self._jumped = best, False, None
+            self._boot_ms, self._jumped = best, None
             self.was_confirmed |= is_majority

@@ -226,9 +226,7 @@ class Feed(Part):
         self._first, self.last_index = first, last
         if last >= self._log.first_index:
             (entry,) = self._log.entries(last, last, 1)
-            time_ms = self._notes.read(last, last)[0][0]
-            self._times.resume(entry.term, entry.time_ms, time_ms)
-            self.clock.resume(time_ms)
+            self._times.resume(entry.term, entry.time_ms, self._notes.read(last, last)[0][0])
         found = []
         for entry in self._entries(last + 1, index):
             if (done := _as_it_was_applied(entry, database, applied.time_ms)) is None:

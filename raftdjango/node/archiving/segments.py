@@ -16,12 +16,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import MomentMissing, pieces
-from raftdjango.archive.dating import SMALL_MS
 from raftdjango.archive.errors import PieceDamaged, PieceMissing
 from raftdjango.archive.writing import in_segments, write_segment
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftdjango.archive import Archive, Piece, Timeline
     from raftdjango.entries.feed import FeedEntry
@@ -31,6 +30,8 @@ logger = logging.getLogger("raftdjango.node")
 
 READ_BYTES = 2 * 1024 * 1024
 """The most log that is read at once. The event loop cannot run while a segment is encoded."""
+HELD_MS_MAX = 24 * 3_600_000
+"""How long the times may stand still. One entry that is dated years ahead must not end them."""
 
 
 class SegmentWriter:
@@ -152,12 +153,12 @@ class SegmentWriter:
         after_ms = -1 if known_ms is None else known_ms
         while after < last:
             entries = self._feed.read(after, READ_BYTES)[: last - after]
-            for segment in in_segments(_not_before(since_ms, each) for each in entries):
+            for segment in in_segments(_never_backwards(since_ms, entries)):
                 before_each()
                 piece = write_segment(
                     self.timeline, segment, after_ms=after_ms, machine=self._machine
                 )
-                after, after_ms = piece.last, piece.cluster_ms
+                after, after_ms, since_ms = piece.last, piece.cluster_ms, segment[-1].time_ms
                 self.restores += piece.kind == pieces.RESTORE
                 yield piece
 
@@ -241,6 +242,11 @@ class SegmentWriter:
         )
 
 
-def _not_before(time_ms: int, entry: FeedEntry) -> FeedEntry:
-    """Keep the small difference between two writers' clocks from making the times run backwards."""
-    return replace(entry, time_ms=time_ms) if 0 < time_ms - entry.time_ms <= SMALL_MS else entry
+def _never_backwards(time_ms: int, entries: Iterable[FeedEntry]) -> Iterator[FeedEntry]:
+    """Give each entry the time of the one before it, while this node's clock is behind that."""
+    for entry in entries:
+        if 0 < time_ms - entry.time_ms <= HELD_MS_MAX:
+            yield replace(entry, time_ms=time_ms)
+        else:
+            time_ms = entry.time_ms
+            yield entry

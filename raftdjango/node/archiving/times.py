@@ -7,10 +7,7 @@ gets the time of its commit. Between terms, cluster time may have stood still.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
-
-from raftdjango.archive.dating import SMALL_MS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,14 +26,12 @@ class CommitTimes:
         """By term: the least of monotonic time minus cluster time, and when that was seen."""
         self._offsets: dict[int, int] = {}
         """By term: Unix time minus cluster time."""
-        self._last_ms = 0
         self._last_offset: int | None = None
         self._present_offset = 0
 
     def resume(self, term: int, cluster_ms: int, time_ms: int) -> None:
         """Go on after an entry to which an earlier run has given this time."""
         self._offsets[term] = self._last_offset = time_ms - cluster_ms
-        self._last_ms = time_ms
 
     def observe(self, term: int, cluster_ms: int, applied_at_ms: int) -> None:
         """Note the monotonic time at which this node, having caught up, applied an entry."""
@@ -63,15 +58,11 @@ class CommitTimes:
                 offset = min(proposed_ms - cluster_ms, offset)
             if least is not None:
                 offset = max(offset, least)
-        time_ms = cluster_ms + offset
-        if 0 < self._last_ms - time_ms <= SMALL_MS:
-            time_ms = self._last_ms
-        self._last_ms, self._last_offset = time_ms, offset
-        return time_ms
+        self._last_offset = offset
+        return cluster_ms + offset
 
     def forget_before(self, term: int) -> None:
         """Drop what is known of earlier terms."""
         for each in [each for each in self._offsets if each < term]:
             del self._offsets[each]
-            with suppress(KeyError):
-                del self._soonest[each]
+            self._soonest.pop(each, None)

@@ -15,6 +15,7 @@ from tests.archive.test_nodes import archived
 from tests.harness import Cluster
 from tests.ops.databases import rows
 from tests.waiting import wait_until
+from tests.workloads import wrong_clock
 
 pytestmark = pytest.mark.cluster
 
@@ -35,8 +36,7 @@ def restart(cluster):
 
 
 def set_clock(cluster, name, ahead_s):
-    (part := cluster.folder / name / "clock.part").write_text(str(ahead_s))
-    part.replace(part.with_name("clock"))
+    wrong_clock.set_clock(cluster.folder / name, ahead_s)
 
 
 def check_times(cluster, name, folder, began_ms):

@@ -21,6 +21,7 @@ from tests.workloads.long_migration import long_migration
 from tests.workloads.slow_syncs import slow_syncs
 from tests.workloads.snapshots import copy_disk, put_disk_back
 from tests.workloads.stuck_entry import stuck_entry
+from tests.workloads.wrong_clock import set_clock
 
 Fault = Callable[[WorkloadCluster, random.Random], str]
 
@@ -28,6 +29,8 @@ MORE_ENTRIES = 30
 """How many entries make progress."""
 SLOW_S = 15
 """For how long a disk is slow: long enough for its node to leave service."""
+WRONG_S = (3 * 3600, 400 * 86400)
+"""By how much a clock may be wrong."""
 
 
 def term(cluster: WorkloadCluster, name: str) -> int:
@@ -174,6 +177,28 @@ def slow_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
     assert syncs <= took_s / seconds + 2, f"{name} synced {syncs} times in {took_s:.0f} s"
     state = "ready" if status["ready"] else f"not ready: {status['not_ready_reason']}"
     return f"{name} synced {syncs} times, for {seconds} s each, and was {state}"
+
+
+def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """The clock of a node and its clients jumps, and jumps back once the others have named it."""
+    name, ahead_s = rng.choice(cluster.names), rng.choice((-1, 1)) * rng.choice(WRONG_S)
+    other = rng.choice([each for each in cluster.names if each != name])
+
+    def warning() -> str:
+        problems = cluster.status(other).get("health", {}).get("problems", ())
+        return next((p["text"] for p in problems if f"The clock of {name} " in p["text"]), "")
+
+    set_clock(cluster.folder / name, ahead_s)
+    try:
+        if restarts := rng.random() < 0.5:
+            cluster.kill(name)
+            cluster.start(name)
+        said = wait_until(warning, f"{other} to name the clock of {name}")
+        progress(cluster, *cluster.names)
+    finally:
+        set_clock(cluster.folder / name, 0)
+    wait_until(lambda: not warning(), "the end of that warning")
+    return f"{name} {'started' if restarts else 'went on'} with a wrong clock: {said}"
 
 
 def kill_all(cluster: WorkloadCluster, rng: random.Random) -> str:
@@ -331,6 +356,7 @@ FAULTS: dict[str, Fault] = {
     "isolate-leader": isolate_leader,
     "isolate-follower": isolate_follower,
     "slow-disk": slow_disk,
+    "wrong-clock": wrong_clock,
     "kill-all": kill_all,
     "kill-clients": kill_clients,
     "pause-clients": pause_clients,

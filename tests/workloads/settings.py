@@ -6,11 +6,12 @@ from pathlib import Path
 
 from tests.cluster.growing.settings import *  # noqa: F403
 from tests.cluster.growing.settings import DATABASES, INSTALLED_APPS, MIDDLEWARE
-from tests.workloads import slow_syncs
+from tests.workloads import slow_syncs, wrong_clock
 
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.workloads"]
 ROOT_URLCONF = "tests.workloads.kinds.own_writes"
 MIDDLEWARE = ["raftdjango.middleware.ReadYourWritesMiddleware", *MIDDLEWARE]
 SCRIPTS = "tests.workloads.client"
 
-slow_syncs.install(Path(DATABASES["default"]["NAME"]).parent)
+for fault in (slow_syncs, wrong_clock):
+    fault.install(Path(DATABASES["default"]["NAME"]).parent)

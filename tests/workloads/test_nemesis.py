@@ -53,7 +53,7 @@ NEEDS_PROOF = sorted(
     - {"kill-follower", "kill-clients", "pause-clients", "change-schema", "replace-machine"}
     - {"resync", "restore", "recover", "long-migration", "slow-disk"}
     - {"stuck-entry", "damage-page", "damage-log", "delete-database"}
-    - {"copy-disk", "put-disk-back"}
+    - {"copy-disk", "put-disk-back", "wrong-clock"}
 )
 """The others are what the harness does and waits for, or are seen in real databases."""
 

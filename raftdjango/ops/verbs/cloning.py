@@ -10,6 +10,7 @@ from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings
 from raftdjango.ops import clone
 from raftdjango.ops.audit_trail import note
+from raftdjango.ops.backup_storage import find_storage
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.recover import node_stopped
 from raftdjango.ops.times import parse_index
@@ -90,9 +91,9 @@ class Clone(Restore):
                 f"Nothing was changed, since {settings.node_id} is not in RAFTDJANGO['NODES'], and "
                 "its files are no replica's. Correct NODES or NODE_ID."
             )
-        local = Path(options.file) if options.file and options.storage is None else None
+        is_file, is_folder = self._find_backup() if settings.node_id == first else (False, False)
         is_for_one = options.timeline or parse_index(options.as_of or "") is not None
-        if len(self.aliases) > 1 and (is_for_one or (local and local.is_file())):
+        if len(self.aliases) > 1 and (is_for_one or is_file):
             raise WrongUsage(
                 "A file, a timeline or a log index is of one database, and the project has "
                 "several. Name a time, or a folder with ALIAS.sqlite3 for each, as it is written "
@@ -100,7 +101,18 @@ class Clone(Restore):
             )
         options.all = False
         self.check_usage()
-        options.all = len(self.aliases) > 1 or bool(local and local.is_dir())
+        options.all = len(self.aliases) > 1 or is_folder
+
+    def _find_backup(self) -> tuple[bool, bool]:
+        """Return whether the backup is a file, and whether it is a folder."""
+        if not (name := self.options.file):
+            return False, False
+        if self.options.storage is None:
+            return Path(name).is_file(), Path(name).is_dir()
+        # A bucket has no folders.
+        storage = find_storage(self.options.storage)
+        is_folder = any(storage.exists(f"{Path(name, each)}.sqlite3") for each in self.aliases)
+        return not is_folder and storage.exists(name), is_folder
 
     def _make_databases(self, copies: Mapping[str, Path | None], folder: Path) -> dict[str, Path]:
         options, dialog, new = self.options, self.dialog, {}

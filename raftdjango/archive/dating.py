@@ -112,10 +112,6 @@ class Dating:
         if present is not None:
             self._compare_with(*present)
 
-    def time_of(self, index: int, recorded_ms: int) -> int:
-        """Return the time of an entry, given the one that the archive has for it."""
-        return recorded_ms
-
     def moment(self, time_ms: int) -> Moment:
         """Return the moment after the last entry up to a time. Refuse one that is in doubt."""
         last, following, indexes, doubt = self.meaning(time_ms)

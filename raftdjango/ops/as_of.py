@@ -13,6 +13,7 @@ from raftdjango.archive.reader import described
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.own_entries import check_are_own
 from raftdjango.ops.timelines import archiving, choose
 from raftdjango.ops.times import format_time, parse_index, parse_time
 
@@ -87,6 +88,8 @@ def find_moment(
             gettext("%(why)s With --timeline you can choose %(others)s.")
             % {"why": missing, "others": described(others)}
         ) from missing
+    if not timeline:
+        check_are_own(alias, moment.timeline, moment.index)
     is_latest = moment.index >= moment.timeline.end.last
     if is_behind and is_latest and asked_ms and moment.timeline is newest:
         raise CommandRefused(

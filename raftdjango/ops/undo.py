@@ -15,6 +15,7 @@ from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.as_of import wait_for_archive
 from raftdjango.ops.backup import write_backup
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.own_entries import check_are_own
 from raftdjango.ops.plain_sqlite import DamagedCopy
 from raftdjango.ops.timelines import own_timeline
 from raftdjango.system_tables.schema import project_tables_and_views
@@ -43,6 +44,7 @@ def _archive_with_all(alias: str) -> Timeline | None:
     with suppress(ArchiveError, CommandRefused):
         timeline = own_timeline(alias, open_archive(group_of(alias)))
         if timeline is not None and wait_for_archive(alias, timeline):
+            check_are_own(alias, timeline, timeline.end.last)
             return timeline
     return None
 

@@ -9,6 +9,7 @@ from django.utils.translation import gettext
 from raftdjango.archive.dating import Dating
 from raftdjango.ops.as_of import lags, other_timelines, present
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.own_entries import check_are_own
 from raftdjango.ops.timelines import choose
 from raftdjango.ops.times import format_time, parse_index, parse_time
 
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.archive import Archive, Moment, Timeline
-    from raftdjango.ops.history.reading import Change
 
 AROUND_MS, LENGTH_MS = 5 * 60_000, 60 * 60_000
 """How far a window reaches to both sides of a time, and how long it is without a beginning."""
@@ -31,12 +31,6 @@ class Window(NamedTuple):
     after: int
     last: int
     notes: list[str]
-    dating: Dating
-
-    def dated(self, change: Change) -> Change:
-        """Give a transaction its right time, if the archive has that of a wrong clock."""
-        change.time_ms = change.last_time_ms = self.dating.time_of(change.index, change.time_ms)
-        return change
 
 
 def find_window(
@@ -57,8 +51,8 @@ def find_window(
     def parse(text: str) -> int:
         if (index := parse_index(text)) is None:
             return parse_time(text, now)
-        moment = named[text] = choice.at_index(index)
-        return Dating(moment.timeline, moment.time_ms).time_of(index, moment.time_ms)
+        named[text] = choice.at_index(index)
+        return named[text].time_ms
 
     middle = None if around is None else parse(around)
     until_ms = now if middle is None else min(max(now, middle), middle + AROUND_MS)
@@ -89,7 +83,9 @@ def find_window(
         after, up_to = min(after, moment.index - 1), max(up_to, moment.index)
     after = max([after, *(span.first for span in timeline.spans()[:1])])
     up_to = min(up_to, choice.last_of(timeline))
-    window = Window(since_ms, until_ms, timeline, after, up_to, [], dating)
+    if not timeline_name:
+        check_are_own(alias, timeline, up_to)
+    window = Window(since_ms, until_ms, timeline, after, up_to, [])
     window.notes.extend(_notes(archive, window, first.doubt or last.doubt, is_behind=is_behind))
     return window
 
@@ -104,7 +100,7 @@ def _notes(archive: Archive, window: Window, doubt: str, *, is_behind: bool) -> 
                 "Another cluster wrote at that time too. To see it, add: --timeline %(name)s"
             )
             yield text % {"name": each.name}
-    end_ms = window.dating.time_of(timeline.end.last, timeline.end.latest_ms)
+    end_ms = timeline.end.latest_ms
     if is_behind:
         text = gettext(
             "The archive ends at %(time)s, and lacks later entries that this machine has."

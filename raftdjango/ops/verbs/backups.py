@@ -433,7 +433,7 @@ class History(Operation):
             with closing(changes):
                 summary = summarize(
                     (
-                        window.dated(change)
+                        change
                         for change in changes
                         if not tables or tables.keys() & map(fold_case, change.tables)
                     ),

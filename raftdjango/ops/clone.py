@@ -51,8 +51,8 @@ from raftdjango.ops.recover import (
     apply_whole_log,
     start_new_cluster,
 )
-from raftdjango.ops.shard_files import check_is_of_shard
-from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, all_shards
+from raftdjango.ops.shard_files import check_has_shards, check_is_of_shard
+from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
@@ -174,23 +174,14 @@ def make_database(alias: str, source: Path, folder: Path, progress: Progress) ->
     prepare_file(source, prepared, alias, progress)
     connections[alias].close()
     check_is_of_shard(alias, prepared)
+    if alias == KEYS_ALIAS:
+        check_has_shards(prepared)
     with editing_copy(prepared) as copy:
-        if alias == KEYS_ALIAS and has_table(copy, KEYS_TABLE):
-            _check_has_shards(copy)
         copy.executescript("".join(f"DELETE FROM {t};" for t in UNDER_WAY if has_table(copy, t)))
     with closing(sqlite3.connect(":memory:")) as pages:
         make_cluster_database(new, prepared, pages, group_of(alias))
     remove_database(prepared)
     return new
-
-
-def _check_has_shards(keys: sqlite3.Connection) -> None:
-    used = {alias for (alias,) in keys.execute(f'SELECT DISTINCT "database" FROM {KEYS_TABLE}')}
-    if lacking := sorted(used.difference(all_shards())):
-        raise CommandRefused(
-            f"Nothing was changed, since the site has keys in {', '.join(lacking)}, whose rows "
-            "would be missing. Raise the count in shard_databases(), and run the command again."
-        )
 
 
 def replace_files(new: Mapping[str, Path]) -> list[Path]:

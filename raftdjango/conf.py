@@ -7,6 +7,7 @@ at the first mistake that it meets; `raftdjango.checks` validates all values.
 from __future__ import annotations
 
 import os
+import shlex
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
 from pathlib import Path
@@ -140,6 +141,20 @@ def group_of(alias: str) -> str:
     """Return the name of an alias' Raft group: `OPTIONS["raft"]["group"]`, or else the alias."""
     options: dict[str, Any] = django_settings.DATABASES[alias].get("OPTIONS") or {}  # type: ignore[assignment]
     return str((options.get("raft") or {}).get("group", alias))
+
+
+def raftctl(verb: str, database: str | Path) -> str:
+    """Return the command that an advice names for a group, or for the database in a file."""
+    alias = next(
+        (each for each in replicated_aliases() if database in {group_of(each), _path(each)}),
+        database if isinstance(database, str) else "default",
+    )
+    option = "" if alias == "default" else f" --database {shlex.quote(alias)}"
+    return f"manage.py raftctl {verb}{option}"
+
+
+def _path(alias: str) -> Path:
+    return Path(str(django_settings.DATABASES[alias].get("NAME"))).absolute()
 
 
 def database_path(alias: str) -> Path:

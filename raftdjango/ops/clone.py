@@ -51,7 +51,8 @@ from raftdjango.ops.recover import (
     apply_whole_log,
     start_new_cluster,
 )
-from raftdjango.ops.shard_files import check_is_of_shard
+from raftdjango.ops.shard_files import check_has_shards, check_is_of_shard
+from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
@@ -62,7 +63,7 @@ if TYPE_CHECKING:
     from raftdjango.files.progress import Progress
 
 KEPT = "before-clone"
-INTERRUPTED = "raftctl clone was interrupted on this machine. Run it again."
+INTERRUPTED = "raftctl clone was interrupted on this machine, or restore --all was. Run it again."
 UNDER_WAY = (LockPlace._meta.db_table, "raft_outbox")
 """The tables of locks that the other site's processes hold, and of tasks that it sends itself."""
 
@@ -142,7 +143,7 @@ def work_folder() -> Iterator[Path]:
         yield folder
     except (sqlite3.Error, Error, EnvironmentFault, StorageError, OSError) as error:
         raise CommandRefused(
-            f"The site was not cloned: {f'{error}'.rstrip('.')}. Nothing is lost; mend that and "
+            f"The site was not made: {f'{error}'.rstrip('.')}. Nothing is lost; mend that and "
             "run the command again."
         ) from error
     finally:
@@ -173,6 +174,8 @@ def make_database(alias: str, source: Path, folder: Path, progress: Progress) ->
     prepare_file(source, prepared, alias, progress)
     connections[alias].close()
     check_is_of_shard(alias, prepared)
+    if alias == KEYS_ALIAS:
+        check_has_shards(prepared)
     with editing_copy(prepared) as copy:
         copy.executescript("".join(f"DELETE FROM {t};" for t in UNDER_WAY if has_table(copy, t)))
     with closing(sqlite3.connect(":memory:")) as pages:

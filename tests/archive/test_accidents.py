@@ -17,6 +17,7 @@ from tests.archive.test_nodes import archived
 from tests.harness import Cluster
 from tests.ops.databases import rows
 from tests.waiting import wait_until
+from tests.workloads import wrong_clock
 
 pytestmark = pytest.mark.cluster
 
@@ -37,8 +38,7 @@ def restart(cluster):
 
 
 def set_clock(cluster, name, ahead_s):
-    (part := cluster.folder / name / "clock.part").write_text(str(ahead_s))
-    part.replace(part.with_name("clock"))
+    wrong_clock.set_clock(cluster.folder / name, ahead_s)
 
 
 def check_times(cluster, name, folder, began_ms):
@@ -61,7 +61,7 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
         advice = await_problem(Kind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
         new.raftctl("n1", *re.search(r"raftctl (restore .*?)\. ", advice)[1].split(), "--yes")
         assert new.worker("n1").call("items") == {"real": 0}
-        wait_until(lambda: not problem(new, "has no tables"), "the end of that problem")
+        wait_until(lambda: not problem(new, "has no data"), "the end of that problem")
 
         def writes_later():
             new.worker("n1").call("create_item", f"staging {time.monotonic()}")

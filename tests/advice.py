@@ -14,13 +14,6 @@ from tests.waiting import wait_until, wait_while
 
 TESTS: dict[Kind, Callable[..., None]] = {}
 """The tests of the modules that have been imported."""
-WARNINGS = {
-    Kind.ARCHIVE: "writes missing in the archive",
-    Kind.ARCHIVE_IS_SHARED: "Another cluster writes to the archive",
-    Kind.ARCHIVE_HAS_THE_SITE: "This cluster has no tables, but the archive",
-    Kind.CERTIFICATE: "its certificate",
-}
-"""Words of the warnings, since a status names only the kind for which a node is not ready."""
 _HEALTHY = "health"
 _seen: list[Kind | str] = []
 
@@ -46,11 +39,13 @@ def await_problem(kind: Kind, get_status: Callable[[], dict]) -> str:
     """Wait until the health in a status shows this problem, and return its text and next step."""
 
     def shown() -> str | None:
-        status = get_status()
-        rows = [row for row in status.get("members", ()) if row["reason_code"] == kind.name.lower()]
-        words = WARNINGS.get(kind) or (rows and rows[0]["reason"])
-        problems = status.get("health", {}).get("problems", ()) if words else ()
-        return next((f"{p['text']} {p['next_step']}" for p in problems if words in p["text"]), None)
+        status, code = get_status(), kind.name.lower()
+        # A node that is in no cluster yet has the code only in its own row.
+        reasons = [row["reason"] for row in status.get("members", ()) if row["reason_code"] == code]
+        for each in status.get("health", {}).get("problems", ()):
+            if each["code"] == code or any(reason in each["text"] for reason in reasons):
+                return f"{each['text']} {each['next_step']}"
+        return None
 
     advice = wait_until(shown, f"the problem {kind.name}")
     _seen.append(kind)

@@ -475,7 +475,9 @@ def test_each_problem_has_a_case():
 @pytest.mark.parametrize("steps", ["", "health", "problem", "health problem"])
 def test_a_test_that_skips_a_step_does_not_count(monkeypatch, steps):
     monkeypatch.setattr("tests.advice.TESTS", {})
-    problems = [{"text": "n1: its certificate has expired.", "next_step": ""}]
+    problems = [
+        {"code": "certificate", "text": "n1: its certificate has expired.", "next_step": ""}
+    ]
 
     @carries_out(Kind.CERTIFICATE)
     def test():

@@ -1,26 +1,29 @@
 """The advice that `summary.py` gives by itself is carried out, and ends in health.
 
 A case causes the problem, yields a machine that shows it and the command that it must advise, if
-any, and then does what the advice says. `test_advice.py` has the problems that nodes report.
+any, and then does what the advice says. The `yield` returns a function that runs that command.
+`test_advice.py` has the problems that nodes report.
 """
 
 from __future__ import annotations
 
-import ast
 import inspect
 import re
-from functools import cache, partial
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
 from raftcore.messages import AppendEntries, Heartbeat, PreVote
+from raftdjango.node.problems import Kind
 from raftdjango.node.status import summary
+from raftdjango.node.status.summary import Cause
 from raftdjango.wire.peer_pb2 import MemberReport
 from tests.advice import await_health
 from tests.node.members import await_voters, formed, join, raftctl, transfer, wipe
 from tests.node.nodes import write
 from tests.node.replicas import not_applying
-from tests.node.test_lost_writes import lose_writes
+from tests.node.test_lost_writes import lose_writes, take_kept_rows
 from tests.simulated_nodes.clockwork import Event
 from tests.waiting import wait_until, wait_while
 from tests.write_lock.slow_machines import keep_logs_off_the_loop
@@ -28,9 +31,12 @@ from tests.write_lock.slow_machines import keep_logs_off_the_loop
 CASES = {}
 
 
-def case(function):
-    CASES[function.__name__] = function
-    return function
+def case(*causes):
+    def register(function):
+        CASES[function.__name__] = function, causes
+        return function
+
+    return register
 
 
 def await_member(cluster, name, seen_by="n1", **facts):
@@ -51,14 +57,14 @@ def lose(cluster, *kinds, to=None, sender=None):
     )
 
 
-@case
+@case(Cause.DOWN)
 def a_member_is_down_and_is_started(cluster):
     cluster.kill("n3")
     yield "n1", "replace n3"
     cluster.start("n3")
 
 
-@case
+@case(Cause.DOWN, Cause.AWAITED)
 def a_member_is_gone_and_is_replaced(cluster):
     wipe(cluster, "n3")
     (yield "n1", "replace n3")()
@@ -68,27 +74,27 @@ def a_member_is_gone_and_is_replaced(cluster):
     await_voters(cluster, "n1", "n2", "n3")
 
 
-@case
+@case(Cause.DOWN)
 def an_observer_is_gone_and_is_removed(cluster):
     join(cluster, "n4", observer=True)
     wipe(cluster, "n4")
     (yield "n1", "remove n4")()
 
 
-@case
+@case(Cause.AWAITED)
 def an_awaited_machine_is_not_to_come(cluster):
     raftctl(cluster, "n1", "add", node="n4", url="http://n4:7001")
     (yield "n2", "remove n4")()
 
 
-@case
+@case(Cause.NO_MAJORITY)
 def the_majority_is_down_and_is_started(cluster):
     cluster.kill("n2", "n3")
     yield "n1", "recover"
     cluster.start("n2", "n3")
 
 
-@case
+@case(Cause.NO_MAJORITY)
 def the_majority_is_gone_and_the_last_member_recovers(cluster):
     write(cluster, cluster.client("n1"), 1)
     wipe(cluster, "n2", "n3")
@@ -101,7 +107,7 @@ def the_majority_is_gone_and_the_last_member_recovers(cluster):
     assert [key for key, _ in cluster.rows("n3")] == [1]
 
 
-@case
+@case(Cause.DISKS_HANG)
 def the_disks_of_the_majority_hang(cluster):
     answer = Event()
     for name in ("n2", "n3"):
@@ -114,7 +120,7 @@ def the_disks_of_the_majority_hang(cluster):
     writing.result()
 
 
-@case
+@case(Cause.ELECTING, Cause.NOT_ELECTED)
 def an_election_does_not_end(cluster):
     lose(cluster, Heartbeat, AppendEntries, PreVote)
     for name in cluster.names:
@@ -125,7 +131,7 @@ def an_election_does_not_end(cluster):
     cluster.network.mend()
 
 
-@case
+@case(Kind.NO_LEADER)
 def a_member_does_not_hear_the_leader(cluster):
     lose(cluster, Heartbeat, AppendEntries, to="n3")
     await_member(cluster, "n3", reason_code="no_leader")
@@ -133,7 +139,7 @@ def a_member_does_not_hear_the_leader(cluster):
     cluster.network.mend()
 
 
-@case
+@case(Cause.UNHEARD)
 def a_member_has_not_been_heard_yet(cluster):
     cluster.stop("n2")
     lose(cluster, MemberReport, to="n2", sender="n3")
@@ -143,7 +149,7 @@ def a_member_has_not_been_heard_yet(cluster):
     cluster.network.mend()
 
 
-@case
+@case(Kind.BEHIND)
 def a_member_is_behind(cluster):
     with not_applying(cluster, "n3"):
         write(cluster, cluster.client("n1"), 1)
@@ -151,7 +157,7 @@ def a_member_is_behind(cluster):
         yield "n1", ""
 
 
-@case
+@case(Cause.AWAITS_VOTE)
 def an_observer_gets_its_vote_when_it_has_caught_up(cluster):
     join(cluster, "n4", observer=True)
     lose(cluster, AppendEntries, to="n4")
@@ -162,7 +168,7 @@ def an_observer_gets_its_vote_when_it_has_caught_up(cluster):
     await_member(cluster, "n4", voter=True)
 
 
-@case
+@case(Cause.LEAVING)
 def a_member_is_being_removed(cluster):
     join(cluster, "n4")
     await_voters(cluster, "n1", "n2", "n3", "n4")
@@ -174,7 +180,7 @@ def a_member_is_being_removed(cluster):
     cluster.await_end("n4")
 
 
-@case
+@case(Cause.OTHER_HISTORY)
 def a_member_with_other_writes_is_down(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
@@ -185,9 +191,10 @@ def a_member_with_other_writes_is_down(cluster):
     yield "n2", ""
     cluster.start("n1")
     (yield "n2", "resync n1")()
+    take_kept_rows(cluster)
 
 
-@case
+@case(Cause.NO_STATUS)
 def only_one_of_the_first_machines_runs(cluster):
     wipe(cluster, *cluster.names)
     cluster.pass_time(1)  # A message that is still on its way would tell of the former cluster.
@@ -215,49 +222,26 @@ def run_advised(cluster, machine, command):
     raftctl(cluster, machine, verb, node=node)
 
 
-@cache
-def carry_out(name) -> set[int]:
-    """Run a case, and return the lines of `summary.py` that have made the problems that it saw."""
-    lines, seen, make = {}, set(), summary._problem
-
-    def make_and_note(*arguments, **options):
-        problem = make(*arguments, **options)
-        lines[problem["text"]] = inspect.currentframe().f_back.f_lineno
-        return problem
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(summary, "_problem", make_and_note)
-        patch.setattr("raftdjango.ops.verbs.members.RESULT_TIMEOUT_S", 1.0)
-        keep_logs_off_the_loop(patch)
-        with formed(3) as cluster:
-            transfer(cluster, "n1")
-            cluster.settle()
-            steps = CASES[name](cluster)
-            step = next(steps)
-            while step:
-                seen |= {lines[each["text"]] for each in await_advice(cluster, *step)}
-                try:
-                    step = steps.send(partial(run_advised, cluster, *step))
-                except StopIteration:
-                    step = None
-            await_health(*(partial(cluster.status, each) for each in cluster.running))
-            cluster.assert_equal()
-    return seen
-
-
 @pytest.mark.parametrize("name", CASES)
-def test_the_advice_ends_in_a_healthy_cluster(name):
-    assert carry_out(name)
+def test_the_advice_ends_in_a_healthy_cluster(monkeypatch, name):
+    monkeypatch.setattr("raftdjango.ops.verbs.members.RESULT_TIMEOUT_S", 1.0)
+    keep_logs_off_the_loop(monkeypatch)
+    (function, causes), seen = CASES[name], set()
+    with formed(3) as cluster:
+        transfer(cluster, "n1")
+        cluster.settle()
+        steps, command = function(cluster), None
+        with suppress(StopIteration):
+            while step := steps.send(command):
+                seen |= {each["code"] for each in await_advice(cluster, *step)}
+                command = partial(run_advised, cluster, *step)
+        assert {cause.name.lower() for cause in causes} <= seen
+        await_health(*(partial(cluster.status, each) for each in cluster.running))
+        cluster.assert_equal()
 
 
 def test_each_problem_of_the_summary_has_a_case():
-    """Each call of `_problem` makes one, unless it passes a node's own problem on with `**`."""
-    seen = set().union(*map(carry_out, CASES))
-    calls = [
-        each
-        for each in ast.walk(ast.parse(inspect.getsource(summary)))
-        if isinstance(each, ast.Call) and ast.unparse(each.func) == "_problem"
-    ]
-    own = [each for each in calls if all(keyword.arg for keyword in each.keywords)]
-    assert own
-    assert [ast.unparse(each) for each in own if each.lineno not in seen] == []
+    covered = {cause for _, causes in CASES.values() for cause in causes}
+    borrowed = re.findall(r"_problem\(\s*Kind\.(\w+)", inspect.getsource(summary))
+    assert borrowed
+    assert {*Cause, *(Kind[name] for name in borrowed)} - covered == set()

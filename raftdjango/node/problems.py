@@ -71,8 +71,8 @@ class Kind(Enum):
     DISK_HANGS = _WAITS, _READ_THE_LOG
     SLOW_DISK = (
         _WAITS,
-        "Check its disk and processor. If it stays slow, stop its raftnode, and run on another "
-        "machine: manage.py raftctl replace {node}.",
+        "Check its disk and processor. If it stays slow and the others are a majority, stop its "
+        "raftnode, and run on another machine: manage.py raftctl replace {node}.",
     )
     SQLITE_LOCKED = _WAITS, _READ_THE_LOG
     LEFT_OUT = _OUTSIDE, _READ_THE_LOG

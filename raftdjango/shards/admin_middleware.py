@@ -37,17 +37,21 @@ class AdminShardMiddleware(ShardMiddleware):
 
     def _key_of(self, request: Any) -> str | int | UUID | None:
         # Each request asks anew, so that a choice ends with the right to it.
-        choices = self.get_choices(request) if _is_of_staff_in_admin(request) else {}
-        chosen = request.session.get(CHOICE) if choices else None
+        is_in_admin = _is_of_staff_in_admin(request)
+        choices = self.get_choices(request) if is_in_admin else {}
+        chosen = request.session.get(CHOICE) if is_in_admin else None
         key = next((each for each in choices if str(each) == chosen), None)
+        request._shard_choice_has_ended = chosen is not None and key is None
         request._shard_choices = {str(each): label for each, label in choices.items()}
         request.shard_key = self.get_key(request) if key is None else key
         return request.shard_key  # type: ignore[no-any-return]
 
     def process_view(self, request: HttpRequest, *view: Any) -> HttpResponse | None:
-        """Answer the menu's form, which is sent to the page that shows it."""
+        """Answer the menu's form, which is sent to the page that shows it, or end a choice."""
         if _choices(request) and request.method == "POST" and CHOICE in request.POST:
             return _choose(request)
+        if getattr(request, "_shard_choice_has_ended", False):
+            return _end_choice(request)
         return None
 
     def process_template_response(self, request: HttpRequest, response: Any) -> Any:
@@ -78,6 +82,16 @@ def _is_of_staff_in_admin(request: Any) -> bool:
     except Resolver404:
         return False
     return "admin" in match.app_names and request.user.is_active and request.user.is_staff
+
+
+@csrf_protect
+def _end_choice(request: Any) -> HttpResponse:
+    # A form that was opened for the chosen key would be saved for that of `get_key()`.
+    if request.method == "POST":
+        raise PermissionDenied("You may no longer work for the tenant of this form.")
+    del request.session[CHOICE]
+    rotate_token(request)
+    return HttpResponseRedirect(escape_leading_slashes(request.get_full_path()))
 
 
 @csrf_protect

@@ -8,8 +8,7 @@ from django.core.management import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.checks.storages import databases_of_storages
-
-TABLES = {"raft_file", "raft_file_piece", "raft_file_unused"}
+from raftdjango.storage.tables import FILES, PIECES, UNUSED
 
 
 def file_databases() -> set[str]:
@@ -28,5 +27,5 @@ def refuse_if_only_files(alias: str, advice: str) -> None:
 def delete_all(alias: str, style: Any) -> None:
     """Delete the uploaded files of all buckets in a database."""
     connection = connections[alias]
-    if tables := sorted(TABLES.intersection(connection.introspection.table_names())):
+    if tables := sorted({FILES, PIECES, UNUSED} & {*connection.introspection.table_names()}):
         connection.ops.execute_sql_flush(connection.ops.sql_flush(style, tables))

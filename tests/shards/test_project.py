@@ -19,4 +19,4 @@ def test_ordinary_django_with_shards(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, django_settings="tests.shards.store.settings") as machine:
         done = machine.manage("n1", "test", "tests.shards.store.project_tests", timeout_s=300)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Ran 14 tests" in done.stderr
+    assert "Ran 16 tests" in done.stderr

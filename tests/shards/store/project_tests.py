@@ -190,9 +190,25 @@ class Admin(Filled):
         self.user.user_permissions.add(Permission.objects.get(codename="view_order"))
         self.client.defaults["HTTP_TENANT"] = str(self.tenants[0].pk)
         self.choose(2)
-        page = self.client.get(ORDERS)
+        page = self.client.get(ORDERS, follow=True)
         assert list(page.context["cl"].result_list) == self.orders[:1]
         self.assertNotContains(page, "_shard_key")
+
+    def test_a_form_from_before_the_end_of_a_choice_is_not_saved_for_another_tenant(self) -> None:
+        self.client = Client(enforce_csrf_checks=True, headers={"Tenant": str(self.tenants[0].pk)})
+        self.client.force_login(self.user)
+        self.client.get("/admin/")
+
+        def form(**fields: Any) -> dict[str, Any]:
+            return {"csrfmiddlewaretoken": self.client.cookies["csrftoken"].value, **fields}
+
+        self.client.post(ORDERS, form(_shard_key=self.tenants[1].pk))
+        stale, page = form(name="late"), "/admin/shop/label/add/"
+        self.tenants[1].delete()
+        assert self.client.post(page, stale).status_code == 403
+        assert self.client.get(page, follow=True).status_code == 200
+        assert self.client.post(page, stale).status_code == 403
+        assert self.client.post(page, form(name="new")).status_code == 302
 
     def test_a_form_from_before_a_choice_is_refused(self) -> None:
         self.client = Client(enforce_csrf_checks=True)
@@ -296,6 +312,13 @@ class Commands(TransactionTestCase):
         question.assert_called_once()
         assert "shards" not in run("flush", "--no-input")[1]
         assert User.objects.create().pk == 1
+
+    def test_a_file_of_one_test_does_not_reach_the_next(self) -> None:
+        default_storage.save("left.txt", ContentFile(b"A"))
+        run("flush", "--no-input", "--database=files")
+        assert default_storage.exists("left.txt")
+        self._fixture_teardown()  # type: ignore[attr-defined]
+        assert default_storage.save("left.txt", ContentFile(b"B")) == "left.txt"
 
     def test_dbbackup_is_not_taken_to_save_all(self) -> None:
         installed = apps.is_installed

@@ -24,7 +24,7 @@ from django.utils.http import urlencode
 from django.utils.text import Truncator
 from django.utils.translation import gettext
 
-from raftdjango.admin.actions import FOR_ONE_DATABASE, actions_of, carry_out
+from raftdjango.admin.actions import FOR_ONE_DATABASE, actions_of, carry_out, changes_members
 from raftdjango.admin.context import page_context
 from raftdjango.admin.log import log_action
 from raftdjango.conf import get_settings, replicated_aliases
@@ -105,6 +105,8 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         aliases = list(dict.fromkeys(given.getlist("alias"))) or _aliases(request)
         if not self.may(request, verb) or not aliases or set(aliases) - {*replicated_aliases()}:
             raise PermissionDenied
+        if changes_members(verb):
+            aliases = replicated_aliases()
         button = BUTTONS[verb]
         typed = {field.name: given.get(field.name, "").strip() for field in button.fields}
         is_sure = "sure" in given or not (button.is_destructive or typed)
@@ -147,7 +149,7 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
                     "title": f"{offer.node}: {label}" if offer.node else label,
                     "action": offer,
                     "aliases": action.aliases,
-                    "names_aliases": len(replicated_aliases()) > 1 and not action.changes_members,
+                    "names_aliases": len(replicated_aliases()) > 1 and not changes_members(verb),
                     "cluster": site,
                     "fields": [(each, str(values[each.name])) for each in offer.button.fields],
                 }

@@ -13,7 +13,7 @@ from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import patience_s
 from raftdjango.ops.site_view import scope_of
 from raftdjango.ops.status import Unreachable
-from raftdjango.ops.verbs import BY_VERB, OPERATIONS
+from raftdjango.ops.verbs import BY_VERB, OPERATIONS, refuse_on_replica
 from raftdjango.ops.verbs.members import MemberChange, Transfer
 from raftdjango.ops.verbs.operation import Dialog, Outcome
 
@@ -40,11 +40,10 @@ class Action(NamedTuple):
         """Return the action for only these databases."""
         return self._replace(aliases=[a for a in self.aliases if a in aliases], is_chosen=True)
 
-    @property
-    def changes_members(self) -> bool:
-        """Whether it holds for all databases, on whichever page it stands."""
-        kind = BY_VERB[self.offer.verb]
-        return issubclass(kind, MemberChange) and kind is not Transfer
+
+def changes_members(verb: str) -> bool:
+    """Return whether a verb acts on all databases, on whichever page its button stands."""
+    return issubclass(BY_VERB[verb], MemberChange) and verb != Transfer.verb
 
 
 def offered(overview: Overview) -> list[Offer]:
@@ -57,8 +56,11 @@ def actions_of(site: Site) -> list[Action]:
     found: dict[tuple[str, str], Action] = {}
     for overview in site.databases:
         for offer in offered(overview):
-            action = found.setdefault((offer.verb, offer.node), Action(offer, []))
-            action.aliases.append(overview.alias)
+            action = found.setdefault(key := (offer.verb, offer.node), Action(offer, []))
+            if overview.alias not in action.aliases:
+                action.aliases.append(overview.alias)
+                if offer.button.is_destructive:  # A machine may have joined only some of them.
+                    found[key] = action._replace(offer=offer)
     actions = [each for each in found.values() if len(site.databases) == 1 or _suits(each, site)]
     return sorted(actions, key=lambda action: action.offer.button.position)
 
@@ -88,10 +90,11 @@ def carry_out(verb: str, aliases: Sequence[str], **options: Any) -> tuple[Outcom
     """Run an operation in these databases until one refuses. Return the result, and if one has."""
     kind = BY_VERB[verb]
     if issubclass(kind, MemberChange):  # It goes through the databases by itself.
-        aliases, options = aliases[:1], options | {"all": len(aliases) > 1}
+        aliases, options = aliases[:1], options | {"aliases": list(aliases)}
     outcomes: list[Outcome] = []
     for alias in aliases:
         try:
+            refuse_on_replica(kind)
             outcomes.append(kind(alias, Dialog(), timeout=patience_s(), **options).run_in_admin())
         except (CommandRefused, Unreachable, ReplicationError) as refusal:
             words = [str(refusal), scope_of([alias])] if len(aliases) > 1 else [str(refusal)]

@@ -252,7 +252,7 @@ class ActionTests(OperatorTestCase):
         options = self.carry_out.call_args.args[0].options
         assert (options.node, options.url) == ("n4", "http://n4")
         self.logged.assert_called_once_with(
-            self.user, "add", "default", "n4", "Not now.", has_failed=True
+            self.user, "add", "2 databases", "n4", "Not now.", has_failed=True
         )
 
     def test_an_action_that_is_no_longer_offered(self) -> None:

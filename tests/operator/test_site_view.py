@@ -259,6 +259,35 @@ class PageTests(OperatorTestCase):
             page = self.get(site(), "?database=files")
             self.assertContains(self.click(site(), page, "transfer"), ">1 led<")
 
+    def test_a_machine_is_asked_to_lead_only_the_databases_that_the_page_names(self) -> None:
+        run = mock.patch.object(Transfer, "run", lambda it: it.dialog.say(f"{len(it.aliases)} led"))
+        statuses = site(files=status(member("n2", state="behind")))
+        with run:
+            self.assertContains(self.click(statuses, self.get(statuses), "transfer"), ">33 led<")
+
+    def test_a_machine_that_has_joined_some_databases_is_not_removed_as_if_harmless(self) -> None:
+        awaited = status(expected={"n2": "http://n2"})
+        awaited["members"] = [row for row in awaited["members"] if row["id"] != "n2"]
+        statuses = site(default=awaited)
+        for page in ("", "&database=default"):
+            form = self.get(statuses, f"?verb=remove&node=n2{page}")
+            assert "n2 is removed from all databases" in form
+            assert "This cannot be undone." in form
+
+    def test_a_page_of_one_database_replaces_no_machine_that_another_still_needs(self) -> None:
+        for files in (status(), status(LOST)):
+            statuses = site(member("n2", state="down"), files=files)
+            assert not self.get(statuses, "?verb=replace&node=n2&database=default")
+
+    def test_a_replica_refuses_the_form_of_a_member(self) -> None:
+        """A load balancer may send the question to one machine, and the answer to another."""
+        self.enterContext(mock.patch("raftdjango.ops.verbs.is_replica", lambda _: True))
+        for verb in ("remove", "resync", "transfer", "verify"):
+            fields = {"verb": verb, "node": "n2", "sure": "yes", "alias": "files"}
+            with site_is(site()):
+                answer = self.client.post(PAGE, fields, follow=True)
+            self.assertContains(answer, f"is a replica, and raftctl {verb} needs a member")
+
     def test_a_refusal_halfway_says_what_was_done(self) -> None:
         results = [Outcome("It copies."), CommandRefused("Not now.")]
         with mock.patch.object(Resync, "run_in_admin", side_effect=results):

@@ -15,13 +15,12 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.archive import ArchiveError
-from raftdjango.client.replica_marker import is_replica
-from raftdjango.conf import ENGINE, get_settings, replicated_aliases
+from raftdjango.conf import ENGINE, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.status import Unreachable
-from raftdjango.ops.verbs import BY_VERB, OPERATIONS
+from raftdjango.ops.verbs import BY_VERB, OPERATIONS, refuse_on_replica
 from raftdjango.ops.verbs.formatting import plain
 
 REFUSED = 1
@@ -85,8 +84,7 @@ class Command(BaseCommand):
         terminal = Terminal(self, wants_json=options["json"], has_agreed=bool(options.get("yes")))
         try:
             alias = _chosen_alias(options["database"])
-            if operation.needs_settings and not operation.works_on_replica:
-                _refuse_on_replica(verb)
+            refuse_on_replica(operation)
             operation(alias, terminal, **options).run_in_terminal()
         except (WrongUsage, Unreachable) as error:
             raise CommandError(_message(error), returncode=NOT_TRIED) from None
@@ -126,12 +124,3 @@ def _chosen_alias(database: str | None) -> str:
             f"{database!r} is not a replicated database. Choose from: {', '.join(aliases)}"
         )
     return database
-
-
-def _refuse_on_replica(verb: str) -> None:
-    if is_replica(get_settings().data_dir):
-        verbs = ", ".join(each.verb for each in OPERATIONS if each.works_on_replica)
-        raise CommandRefused(
-            f"{get_settings().node_id} is a replica, and raftctl {verb} needs a member. Run it on "
-            f"one. A replica has these verbs: {verbs}."
-        )

@@ -5,6 +5,9 @@ To add one, subclass `Operation` in the file of its subject, and list it here.
 
 from __future__ import annotations
 
+from raftdjango.client.replica_marker import is_replica
+from raftdjango.conf import get_settings
+from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.verbs.backups import Backup, History
 from raftdjango.ops.verbs.cloning import Clone
 from raftdjango.ops.verbs.health import ShowMembers, ShowStatus
@@ -22,3 +25,13 @@ OPERATIONS: tuple[type[Operation], ...] = (
 )
 """In the order of `raftctl --help`."""
 BY_VERB = {operation.verb: operation for operation in OPERATIONS}
+
+
+def refuse_on_replica(kind: type[Operation]) -> None:
+    """Raise `CommandRefused` if this machine is a replica, and the operation needs a member."""
+    if kind.needs_settings and not kind.works_on_replica and is_replica(get_settings().data_dir):
+        verbs = ", ".join(each.verb for each in OPERATIONS if each.works_on_replica)
+        raise CommandRefused(
+            f"{get_settings().node_id} is a replica, and raftctl {kind.verb} needs a member. Run "
+            f"it on one. A replica has these verbs: {verbs}."
+        )

@@ -302,7 +302,8 @@ class Transfer(MemberChange):
         """A machine is a member of all databases, but each database has a leader of its own."""
         if self.options.all and self.options.database:
             raise WrongUsage(NOT_WITH_ALL)
-        return super().aliases if self.options.all else [self.alias]
+        chosen_in_admin: list[str] = getattr(self.options, "aliases", [])
+        return super().aliases if self.options.all else chosen_in_admin or [self.alias]
 
     @property
     def for_all(self) -> str:

@@ -65,11 +65,11 @@ def verify() -> dict[str, int]:
         indexes[alias], comparisons = compare_members(alias, timeout_s=TIMEOUT_S)
         for node, differing_tables, error in comparisons:
             if differing_tables:
-                problems.append(f"{node} differs in {', '.join(differing_tables)}")
+                problems.append(f"{node} differs in {', '.join(differing_tables)} of {alias}")
             elif error:
-                problems.append(f"{node} could not be compared: {error}")
+                problems.append(f"{node} could not be compared in {alias}: {error}")
     if problems:
-        raise DatabasesDiffer(f"{'; '.join(problems)}. See: manage.py raftctl verify")
+        raise DatabasesDiffer(f"{'; '.join(problems)}. See: manage.py raftctl verify --all")
     return indexes
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.conf import get_settings, group_of
+from raftdjango.conf import get_settings, group_of, raftctl
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.raft.stuck.rejection import PROMISE_MS, REPORT_VALID_S
@@ -53,16 +53,16 @@ def find_stuck_entry(
         raise CommandRefused(
             f"Nothing was changed: this machine is stuck on entry {entry['index']}, not on {index}."
         )
-    if why := _why_not(entry["members"], lost):
+    if why := _why_not(alias, entry["members"], lost):
         raise CommandRefused(f"Entry {entry['index']} cannot be rejected: {why}")
     return entry
 
 
-def _why_not(members: dict[str, str], lost: Sequence[str]) -> str:
+def _why_not(alias: str, members: dict[str, str], lost: Sequence[str]) -> str:
     if applied := [name for name, progress in members.items() if progress == "applied"]:
         return (
             f"{' and '.join(applied)} applied it. To have this machine copy the result instead: "
-            "manage.py raftctl resync."
+            f"{raftctl('resync', group_of(alias))}."
         )
     for name in lost:
         if members.get(name) != "silent":

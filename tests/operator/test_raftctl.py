@@ -222,6 +222,21 @@ def test_a_rejection_is_awaited_while_the_database_is_closed() -> None:
         assert "Entry 9 is rejected" in raftctl("reject", "--yes")
 
 
+def test_the_resync_that_reject_advises_is_of_the_same_database() -> None:
+    entry = {"index": 9, "members": {"n1": "failed", "n2": "applied"}}
+    with (
+        mock.patch.object(reject, "wait_for_leader", return_value={"stuck_entry": entry}),
+        pytest.raises(CommandError, match=r"raftctl resync --database other\.$"),
+    ):
+        raftctl("reject", "--database=other")
+
+
+def test_members_says_that_it_shows_one_database(capsys: Any) -> None:
+    with raftnode_says(LEADER_STATUS):
+        raftctl("members")
+    assert "For all: manage.py raftctl status" in capsys.readouterr().err
+
+
 def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "raftdjango.ops.status.node_client", mock.Mock(side_effect=KeyboardInterrupt)

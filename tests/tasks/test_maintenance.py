@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from raftdjango.celery import tasks
 from raftdjango.celery.tasks import back_up
 from raftdjango.ops.errors import CommandRefused
 
@@ -19,3 +20,12 @@ def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transact
     ):
         back_up(str(tmp_path), keep=1)
     assert list(tmp_path.iterdir()) == [old]
+
+
+def test_a_difference_is_told_with_its_database():
+    def compare(alias, timeout_s):
+        return 9, [("n2", ["shop_item"] * (alias == "other"), "")]
+
+    with patch.object(tasks, "compare_members", compare):
+        with pytest.raises(tasks.DatabasesDiffer, match=r"shop_item of other\..*verify --all$"):
+            tasks.verify.run()

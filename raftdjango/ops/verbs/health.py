@@ -72,6 +72,10 @@ class ShowMembers(Operation):
     works_on_replica = True
     after_interrupt = NOTHING_CHANGED
 
+    @property
+    def for_all(self) -> str:
+        return ShowStatus.verb
+
     def run(self) -> None:
         status = wait_until_open(self.alias, timeout_s=self.options.timeout)
         expected = status.get("expected", {})

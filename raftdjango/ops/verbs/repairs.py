@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango.conf import get_settings
+from raftdjango.conf import get_settings, raftctl
 from raftdjango.entries import RESTORE_LEVEL
 from raftdjango.node.status.summary import SERVING, SILENT
 from raftdjango.ops.audit_trail import note
@@ -78,11 +78,10 @@ class Verify(Operation):
             result = f"differs in {', '.join(tables)}" if tables else error or "as the others"
             self.dialog.say(f"  {node}: {result}")
         if differing := [each.node for each in comparisons if each.differing_tables]:
-            database = f" --database {self.alias}" if self.options.database else ""
             raise CommandRefused(
                 "The databases differ, most likely because another program than Django has "
                 f"written to that of {' or '.join(differing)}. To have such a machine copy "
-                f"another member's database: manage.py raftctl resync {differing[0]}{database}."
+                f"another member's database: {raftctl(f'resync {differing[0]}', self.alias)}."
             )
         if any(each.error for each in comparisons):
             raise CommandRefused(

@@ -8,4 +8,4 @@ from raftdjango.shards.commands import OneDatabaseCommand
 
 
 class Command(OneDatabaseCommand, showmigrations.Command):
-    for_shards = "To see what any database lacks, run: manage.py migrate --plan"
+    for_shards = "To see what they lack, run: manage.py migrate --plan"

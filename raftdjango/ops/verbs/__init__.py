@@ -32,6 +32,6 @@ def refuse_on_replica(kind: type[Operation]) -> None:
     if kind.needs_settings and not kind.works_on_replica and is_replica(get_settings().data_dir):
         verbs = ", ".join(each.verb for each in OPERATIONS if each.works_on_replica)
         raise CommandRefused(
-            f"{get_settings().node_id} is a replica, and raftctl {kind.verb} needs a member. Run "
-            f"it on one. A replica has these verbs: {verbs}."
+            f"Node {get_settings().node_id} is a replica, and raftctl {kind.verb} needs a member. "
+            f"Run it on one. A replica has these verbs: {verbs}."
         )

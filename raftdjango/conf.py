@@ -60,9 +60,7 @@ class Settings:
     transaction_bytes_max: int = 64 * 1024 * 1024
     """The size of the largest entry. A larger commit raises `TransactionTooLarge`."""
     lock_yield_ms: int = 200
-    """How long the applier waits for the local file's lock before a worker's transaction has to
-    yield.
-    """
+    """How long the holder of the write lock may be idle: see `backends/sqlite3/write_lock.py`."""
     default_consistency: str = "local"
     """The consistency level of reads that choose none: see `raftdjango.consistency`."""
     verify_hours: float = 24.0

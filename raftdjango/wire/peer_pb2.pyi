@@ -233,7 +233,7 @@ class ForwardAnswer(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardAnswer.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class LockMessage(_message.Message):
-    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free", "locked_tables")
+    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free", "locked_tables", "holds_another")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[LockMessage.Kind]
@@ -283,6 +283,7 @@ class LockMessage(_message.Message):
     HELD_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_ARE_FREE_FIELD_NUMBER: _ClassVar[int]
     LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_ANOTHER_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     kind: LockMessage.Kind
     index: int
@@ -296,7 +297,8 @@ class LockMessage(_message.Message):
     held_ms: int
     rows_are_free: bool
     locked_tables: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
+    holds_another: bool
+    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_another: bool = ...) -> None: ...
 
 class CopyPart(_message.Message):
     __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync", "reject", "history")

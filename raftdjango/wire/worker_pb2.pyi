@@ -108,7 +108,7 @@ class GetStatus(_message.Message):
     def __init__(self, activity: bool = ..., of_member: bool = ...) -> None: ...
 
 class LockRequest(_message.Message):
-    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wanted", "at_once", "stall_timeout_ms", "optional", "silence_ms", "holder", "caller")
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wanted", "at_once", "stall_timeout_ms", "optional", "silence_ms", "holder", "caller", "holds_another")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -119,6 +119,7 @@ class LockRequest(_message.Message):
     SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_ANOTHER_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     hold_limit_ms: int
     rows: bytes
@@ -129,7 +130,8 @@ class LockRequest(_message.Message):
     silence_ms: int
     holder: str
     caller: str
-    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., silence_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ...) -> None: ...
+    holds_another: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., silence_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_another: bool = ...) -> None: ...
 
 class Unlock(_message.Message):
     __slots__ = ("proposal_id", "keep_rows")
@@ -208,7 +210,7 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class LockState(_message.Message):
-    __slots__ = ("granted", "index", "taken", "waiting", "wanted", "why", "stopping", "locked_tables")
+    __slots__ = ("granted", "index", "taken", "waiting", "wanted", "why", "stopping", "locked_tables", "waiter_holds_another")
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TAKEN_FIELD_NUMBER: _ClassVar[int]
@@ -217,6 +219,7 @@ class LockState(_message.Message):
     WHY_FIELD_NUMBER: _ClassVar[int]
     STOPPING_FIELD_NUMBER: _ClassVar[int]
     LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
+    WAITER_HOLDS_ANOTHER_FIELD_NUMBER: _ClassVar[int]
     granted: bool
     index: int
     taken: _containers.RepeatedScalarFieldContainer[int]
@@ -225,7 +228,8 @@ class LockState(_message.Message):
     why: str
     stopping: bool
     locked_tables: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., why: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ...) -> None: ...
+    waiter_holds_another: bool
+    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., why: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_another: bool = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "message")

@@ -81,6 +81,8 @@ class _Requester:
     name: str = ""
     """A description of the process that requested the write lock."""
     limit_s: float = LIMIT_S
+    holds_another: bool = False
+    """Whether its thread has the write lock of another database."""
     was_sent_back: bool = False
     """Whether the proposal has been sent back once because it writes rows that others locked."""
     rows_at: float = 0.0
@@ -294,6 +296,7 @@ class LockKeeper:
     def _record_lock_request(self, requester: _Requester, message: LockMessage) -> None:
         requester.lock_request, requester.name = message.request, message.holder
         requester.limit_s = message.hold_limit_ms / 1000 or LIMIT_S
+        requester.holds_another = message.holds_another
 
     def _repeat_answer(self, token: bytes, requester: _Requester) -> None:
         """Send the answer to the latest request again, or say for whom the request still waits."""
@@ -466,7 +469,9 @@ class LockKeeper:
                 self.timed_out += 1
                 self._revoke(token)
             elif is_wanted:
-                self._send(requester.node_id, LockMessage(token=token, kind=LockMessage.WANTED))
+                notice = LockMessage(token=token, kind=LockMessage.WANTED)
+                notice.holds_another = any(self._requesters[t].holds_another for t in self._queue)
+                self._send(requester.node_id, notice)
         self._advance()
         for proposal_id in [
             each for each, since in self._held_back.items() if now - since >= HOLD_BACK_S

@@ -125,6 +125,7 @@ class _Transaction:
     applied_at: float = 0.0
     """When the worker last called `keep` while this node had applied every committed entry."""
     wanted_at: float = float("-inf")
+    waiter_holds_another: bool = False
     confirmed_at: float = float("-inf")
 
 
@@ -214,7 +215,8 @@ class Locks:
         transaction.heard_at = self._host.now()
         if self._host.applied_index >= self._host.commit_index:
             transaction.applied_at = transaction.heard_at
-        return LockState(granted=True, wanted=self._is_wanted(transaction))
+        wanted, holds_another = self._is_wanted(transaction), transaction.waiter_holds_another
+        return LockState(granted=True, wanted=wanted, waiter_holds_another=holds_another)
 
     def unlock(self, token: bytes) -> None:
         """Release the write lock, or stop waiting for it. The transaction keeps its row locks."""
@@ -454,6 +456,7 @@ class Locks:
             self._send(sender, LockMessage(token=token, kind=LockMessage.READY))
         elif message.kind == LockMessage.WANTED:
             transaction.wanted_at = self._host.now()
+            transaction.waiter_holds_another = message.holds_another
         elif message.kind == LockMessage.LOST:
             transaction.lock, transaction.rows = None, []
             if request is None:
@@ -514,6 +517,7 @@ class Locks:
             wanted=params.wanted,  # type: ignore[arg-type]
             hold_limit_ms=params.hold_limit_ms,
             holder=params.holder,
+            holds_another=params.holds_another,
         )
 
     def _send_ready(self) -> None:

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from unittest import mock
 
 import pytest
 from django.db import connections, transaction
 from django.db.models import F
 
 from raftdjango.transaction import transaction_mode
-from tests.backend.helpers import together
+from tests.backend.block_support import keeper
+from tests.backend.helpers import elsewhere, together
 from tests.backend.models import Account
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other", "plain"])
 ORDERS = [("default", "other"), ("other", "default")]
@@ -62,3 +68,54 @@ def test_a_single_statement_against_the_order_yields_as_well():
 
     together(work, 2)
     assert [Account.objects.using(alias).get().balance for alias in keys] == [2, 2]
+
+
+@pytest.fixture
+def patient_writers():
+    """Only a deadlock can make a holder that has written yield."""
+    with ExitStack() as stack:
+        for alias in ORDERS[0]:
+            connections[alias].close()
+            stack.callback(connections[alias].close)
+            stack.enter_context(
+                mock.patch.dict(connections[alias].settings_dict["OPTIONS"], timeout=600)
+            )
+        yield
+
+
+@contextmanager
+def writing(alias: str) -> Iterator[Account]:
+    with transaction.atomic(alias):
+        yield Account.objects.using(alias).create(name=f"of {threading.get_ident()}")
+
+
+def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(patient_writers):
+    has_default = threading.Event()
+
+    def hold_default() -> None:
+        with writing("default"):
+            has_default.set()
+            wait_until(lambda: len(keeper()) > 1, "the other to wait")
+
+    with ThreadPoolExecutor() as threads, writing("other"):
+        first = threads.submit(elsewhere, hold_default)
+        has_default.wait(60)
+        with writing("default"):
+            assert holders() == ["default", "other"]
+    first.result()
+
+
+def test_writers_in_a_deadlock_both_commit(patient_writers):
+    both_have_one = threading.Barrier(2)
+
+    def work(first: str, second: str) -> None:
+        with writing(first):
+            both_have_one.wait(60)
+            with writing(second):
+                pass
+
+    with ThreadPoolExecutor() as threads:
+        other = threads.submit(elsewhere, lambda: work(*ORDERS[0]))
+        work(*ORDERS[1])
+        other.result()
+    assert [Account.objects.using(alias).count() for alias in ORDERS[0]] == [2, 2]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -104,12 +106,70 @@ def test_the_mode_says_when_the_lock_is_taken(mode):
                 assert locked_after() == LOCKED_AFTER[chosen]
 
 
-@pytest.mark.parametrize(("mode", "idle_s"), [("IMMEDIATE", 7), (None, 0.2), ("DEFERRED", 0.2)])
-def test_the_mode_says_how_long_a_holder_may_be_idle(mode, idle_s):
-    with options(transaction_mode=mode, timeout=7), transaction.atomic():
+def limits_after_a_write() -> tuple[float, float | None, float]:
+    with transaction.atomic():
         create("bob")
         hold = connection.replication.transaction.lock.hold
-        assert (hold.idle_s, hold.limit_s) == (idle_s, 30)
+        transaction.set_rollback(True)
+        return hold.idle_s, hold.reader_idle_s, hold.limit_s
+
+
+@pytest.mark.parametrize("mode", ["IMMEDIATE", None, "DEFERRED"])
+def test_a_holder_that_has_written_may_be_idle_for_as_long_as_on_sqlite(mode):
+    with options(transaction_mode=mode, timeout=7):
+        assert limits_after_a_write() == (7, None, 30)
+
+
+def test_a_project_that_has_chosen_keeps_its_limits(settings):
+    with transaction_mode("DEFERRED"):
+        assert limits_after_a_write() == (0.2, None, math.inf)
+    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 200}
+    assert limits_after_a_write() == (0.2, None, 30)
+
+
+def add_one() -> None:
+    Account.objects.filter(name="ada").update(balance=F("balance") + 1)
+
+
+@pytest.mark.parametrize("mode", [None, "DEFERRED"])
+def test_a_writer_that_pauses_keeps_the_others_waiting(mode):
+    with options(transaction_mode=mode, timeout=600), ThreadPoolExecutor() as threads:
+        with transaction.atomic():
+            create("bob")
+            ada = Account.objects.get(name="ada")
+            other = threads.submit(elsewhere, add_one)
+            wait_until(lambda: len(keeper()) > 1, "the other to wait")
+            time.sleep(modes.READER_LIMIT_S + 0.3)
+            ada.balance *= 10
+            ada.save()
+        other.result()
+    assert Account.objects.get(name="ada").balance == 11
+
+
+@pytest.mark.parametrize("is_one_query", [False, True], ids=["many queries", "one query"])
+def test_a_busy_reader_lets_a_writer_by_and_keeps_its_snapshot(is_one_query):
+    with options(timeout=600), ThreadPoolExecutor() as threads, transaction.atomic():
+        assert names() == ["ada"]
+        other = threads.submit(elsewhere, lambda: create("bob"))
+        if is_one_query:
+            connection.connection.create_function("await_other", 0, lambda: other.result(20).pk)
+            connection.cursor().execute("SELECT await_other()")
+        else:
+            with mock.patch.object(
+                connection.replication.transaction.lock.hold or mock.Mock(), "reader_idle_s", 600
+            ):
+                wait_until(lambda: names() and other.done(), "the other", timeout_s=20)
+        assert names() == ["ada"]
+    assert names() == ["ada", "bob"]
+
+
+def test_a_reader_that_was_released_writes_after_a_replay():
+    with options(timeout=600), transaction.atomic():
+        ada = Account.objects.get(name="ada")
+        elsewhere(lambda: create("bob"))
+        ada.save()
+        assert has_lock()
+    assert names() == ["ada", "bob"]
 
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", None, "DEFERRED"])

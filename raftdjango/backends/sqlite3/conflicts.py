@@ -21,7 +21,8 @@ BY_CHANCE = (
 )
 WOULD_HAVE_WAITED = (
     'With transaction_mode "IMMEDIATE" in the database\'s OPTIONS, or inside '
-    'raftdjango.transaction.transaction_mode("IMMEDIATE"), the other transaction would have waited.'
+    'raftdjango.transaction.transaction_mode("IMMEDIATE"), the other transaction would have waited, '
+    "unless this one was idle for longer than OPTIONS['timeout']."
 )
 YIELDED = (
     'Though "IMMEDIATE", this transaction had yielded the write lock: it was idle for longer than '

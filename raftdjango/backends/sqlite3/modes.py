@@ -6,6 +6,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.conf import raw_settings
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -13,6 +15,8 @@ IMMEDIATE, DEFERRED = "IMMEDIATE", "DEFERRED"
 NAMES = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
 LIMIT_S = 30.0
 """How long a holder that keeps executing statements may keep others waiting."""
+READER_LIMIT_S = 1.0
+"""The same for one that has only read, and would keep nobody waiting on stock SQLite."""
 
 
 class Mode(NamedTuple):
@@ -25,7 +29,14 @@ class Mode(NamedTuple):
     limit_s: float = LIMIT_S
     """How long a busy holder may keep others waiting."""
 
+    @property
+    def tells_readers_apart(self) -> bool:
+        """Whether a holder that has written keeps the lock for longer than one that has not."""
+        return self in _OF_SETTINGS and "LOCK_YIELD_MS" not in raw_settings()
 
+
+_OF_SETTINGS = {Mode(), Mode(DEFERRED)}
+"""`transaction_mode()` gives neither of these, since it lifts the limit."""
 _chosen: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar(
     "raftdjango_modes", default=()
 )

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
 
 from raftdjango.backends.sqlite3.capture.triggers import Capture
 from raftdjango.backends.sqlite3.django_state import DjangoState
@@ -68,7 +67,6 @@ class Replication:
             local.timeout_s,
             client=lambda: proposer.client,
             new_client=partial(_new_client, django),
-            later_holders=partial(_later_holders, django.alias),
         )
         self.freshness = parts.freshness(django, local, proposer.refresh)
         self.transaction = parts.transaction(django, local, lock, proposer, self.freshness)
@@ -179,13 +177,3 @@ def _set_up(alias: str) -> None:
 
 def _new_client(django: DjangoState) -> NodeClient:
     return substitutes.get(django.alias, _USUAL_PARTS).client(django)
-
-
-def _later_holders(alias: str) -> list[Callable[[], None]]:
-    """Return a function that yields each write lock of this thread further down in `DATABASES`."""
-    aliases = list(connections.settings)
-    if alias not in aliases[:-1]:
-        return []
-    later = aliases[aliases.index(alias) + 1 :]
-    found = [getattr(connections[each], "replication", None) for each in later]
-    return [each.transaction.yield_lock for each in found if each and each.has_write_lock]

@@ -237,6 +237,8 @@ class Transaction:
                     writes or needs_lock or (may_lock and progress.lock_at_next_query)
                 ):
                     self._wait_for_lock(optional=not (writes or needs_lock))
+                if writes and not lock.begin_writing():
+                    continue
                 if not progress.is_caught_up or (
                     writes and self.local.state is not LocalState.WRITING
                 ):
@@ -474,6 +476,7 @@ class Transaction:
         if large_delete is not None:
             self._remember(statement)
             self._close_local()
+            self.lock.begin_writing()
             progress.history.writes, progress.large_delete = True, large_delete
         return large_delete is not None
 

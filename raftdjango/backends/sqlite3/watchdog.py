@@ -11,12 +11,12 @@ import logging
 import os
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import OperationalError
 
-from raftdjango.wire.worker_pb2 import Note
+from raftdjango.wire.worker_pb2 import LockState, Note
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,6 +63,11 @@ def unwatch(hold: LockHold) -> None:
     _watched.pop(hold, None)
 
 
+def held_by(thread: int) -> list[tuple[LockHold, Holder]]:
+    """Return the write locks that a thread has."""
+    return [each for each in _watched.copy().items() if each[0].thread == thread]
+
+
 def _start(alias: str) -> None:
     thread = threading.Thread(target=_run, args=(alias,), name="raftdjango-watchdog", daemon=True)
     _threads[alias] = thread
@@ -97,20 +102,34 @@ def _look(hold: LockHold, holder: Holder) -> None:
     if held_s < LOOK_S:
         return
     # The transaction's own client may be busy for seconds with a large proposal.
-    try:
-        with closing(holder.new_client()) as client:
-            if (idle_s := holder.idle_s()) >= LOOK_S:
-                idle_ms = int(1000 * min(idle_s, held_s - hold.watched_s))
-                client.note(Note(caller=hold.caller, idle_ms=idle_ms))
-            state = client.keep(hold.token)
-        hold.is_lost, is_wanted = not state.granted, state.wanted
-    except OperationalError:
-        is_wanted = True
+    state = LockState(wanted=True)
+    with suppress(OperationalError), closing(holder.new_client()) as client:
+        if (idle_s := holder.idle_s()) >= LOOK_S:
+            idle_ms = int(1000 * min(idle_s, held_s - hold.watched_s))
+            client.note(Note(caller=hold.caller, idle_ms=idle_ms))
+        state = client.keep(hold.token)
+        hold.is_lost = not state.granted
+        if state.wanted and _release_reader(hold, client, idle_s):
+            unwatch(hold)
+            holder.ask_to_yield(hold, None if hold.has_read_enough(time.monotonic()) else 0)
+            return
     hold.watched_s = held_s
-    if hold.is_lost or (is_wanted and held_s >= hold.limit_s):
+    is_deadlock = hold.waits_against_order and state.waiter_holds_another
+    if hold.is_lost or (state.wanted and (held_s >= hold.limit_s or is_deadlock)):
         holder.ask_to_yield(hold, None)
-    elif is_wanted:
+    elif state.wanted:
         holder.ask_to_yield(hold, hold.idle_s)
+
+
+def _release_reader(hold: LockHold, client: NodeClient, idle_s: float) -> bool:
+    """Release the lock of a reader whose time is up. Its own thread may be in a long query."""
+    with hold.deciding:
+        if hold.is_over or hold.reader_idle_s is None:
+            return False
+        if idle_s >= hold.reader_idle_s or hold.has_read_enough(time.monotonic()):
+            hold.is_over = True
+            client.unlock(hold.token, keep_rows=True)
+        return hold.is_over
 
 
 if hasattr(os, "register_at_fork"):

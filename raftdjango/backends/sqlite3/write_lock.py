@@ -1,14 +1,21 @@
-"""Asks the raftnode for the cluster's write lock and for row locks, and gives them back."""
+"""Asks the raftnode for the cluster's write lock and for row locks, and gives them back.
+
+Where stock SQLite would have its own write lock, a holder keeps this one for as long as a waiter
+would wait there. Where it would not, the holder soon yields.
+"""
 
 from __future__ import annotations
 
 import os
+import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from django.conf import settings as django_settings
+
 from raftdjango.backends.sqlite3 import watchdog
-from raftdjango.backends.sqlite3.modes import IMMEDIATE, LIMIT_S
+from raftdjango.backends.sqlite3.modes import IMMEDIATE, LIMIT_S, READER_LIMIT_S
 from raftdjango.client import callers, proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.entries import Wanted
@@ -48,6 +55,19 @@ class LockHold:
     """The tables in which others had locked rows when the lock was granted."""
     caller: str
     """The view, task or command, for the notes that other threads send."""
+    is_firm: bool
+    """Whether it lasts as stock SQLite's lock does, so also while the thread waits for another."""
+    reader_idle_s: float | None
+    """How long the holder may be idle until it writes. None if the same limits hold for both."""
+    read_until: float | None
+    """When a holder that has only read must yield. None until it has done what it needed the lock
+    for, which may take a long replay.
+    """
+    thread: int
+    deciding: threading.RLock = field(default_factory=threading.RLock)
+    """Keeps the first write and the watchdog's release of a reader apart."""
+    waits_against_order: bool = False
+    """Whether the thread waits for a database that comes earlier in `DATABASES`."""
     is_over: bool = False
     """Whether the transaction has to yield as soon as it can."""
     is_lost: bool = False
@@ -66,8 +86,17 @@ class LockHold:
             return Note.LOST_OUTAGE
         if self.was_idle:
             return Note.LOST_IDLE
-        is_overdue = time.monotonic() - self.since >= self.limit_s
+        now = time.monotonic()
+        is_overdue = now - self.since >= self.limit_s or self.has_read_enough(now)
         return Note.LOST_BUSY if is_overdue else Note.LOST_WAITING
+
+    def has_read_enough(self, now: float) -> bool:
+        """Return whether a holder that has only read has had its time."""
+        if self.reader_idle_s is None:
+            return False
+        if self.read_until is None and self.has_progressed:
+            self.read_until = now + READER_LIMIT_S
+        return self.read_until is not None and now >= self.read_until
 
 
 class WriteLock:
@@ -86,12 +115,10 @@ class WriteLock:
         *,
         client: Callable[[], NodeClient],
         new_client: Callable[[], NodeClient],
-        later_holders: Callable[[], list[Callable[[], None]]],
     ) -> None:
         self._alias = alias
         self._client = client
         self._new_client = new_client
-        self._later_holders = later_holders
         self.timeout_s = timeout_s
         """The database's `OPTIONS["timeout"]`."""
         self.token = b""
@@ -108,9 +135,14 @@ class WriteLock:
         raftnode answers, return False within an election timeout instead.
         """
         settings, alias = get_settings(), self._alias
-        idle_s = mode.idle_s
+        idle_s, yield_s, is_firm = (
+            mode.idle_s,
+            settings.lock_yield_ms / 1000,
+            mode.name == IMMEDIATE,
+        )
+        reader_idle_s = yield_s if mode.tells_readers_apart else None
         if idle_s is None:
-            idle_s = self.timeout_s if mode.name == IMMEDIATE else settings.lock_yield_ms / 1000
+            idle_s = self.timeout_s if is_firm or reader_idle_s else yield_s
         timeout_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
         self._drop_hold()
         self.token = self.token or proposal_ids.next()
@@ -136,9 +168,19 @@ class WriteLock:
         _without_node.discard(alias)
         self._waited_s = 0.0 if state.granted else time.monotonic() - asked_at
         if state.granted:
-            tables = frozenset(state.locked_tables)
+            now, tables = time.monotonic(), frozenset(state.locked_tables)
+            read_until = now + READER_LIMIT_S if optional else None
             self.hold = LockHold(
-                self.token, time.monotonic(), idle_s, mode.limit_s, tables, take.caller
+                self.token,
+                now,
+                idle_s,
+                mode.limit_s,
+                tables,
+                take.caller,
+                is_firm,
+                reader_idle_s,
+                read_until,
+                threading.get_ident(),
             )
             holder = watchdog.Holder(alias, self._new_client, self.ask_to_yield, self.idle_s)
             watchdog.watch(self.hold, holder)
@@ -154,20 +196,43 @@ class WriteLock:
     def _wait(self, take: LockRequest, timeout_s: float, deadline: float) -> LockState:
         """Wait in the leader's queue. Ask once even after the deadline, since the lock may be free.
 
-        A thread that has to wait first yields the locks of databases further down in `DATABASES`.
-        All threads thus wait in the same order, and no two deadlock.
+        A deadlock needs a thread that waits against the order of `DATABASES`. So such a thread
+        yields its later locks: a firm one once its waiter has another lock too, others at once.
         """
-        later = self._later_holders()
-        take.wanted = (Wanted.NOWAIT if later else Wanted.WAIT).value
-        while True:
-            state = self._client().lock(take, timeout_s=timeout_s)
-            if later and not state.granted:
-                while later:
-                    yield_later = later.pop()
-                    yield_later()
-                take.wanted = Wanted.WAIT.value
-            elif not state.waiting or time.monotonic() >= deadline:
-                return state
+        mine = watchdog.held_by(threading.get_ident())
+        aliases = list(django_settings.DATABASES) if mine else []
+        later = [
+            each for each in mine if each[1].alias in aliases[aliases.index(self._alias) + 1 :]
+        ]
+        yielding = [each for each in later if not each[0].is_firm]
+        take.wanted = (Wanted.NOWAIT if yielding else Wanted.WAIT).value
+        take.holds_another = any(
+            each[0].reader_idle_s is None and each not in yielding for each in mine
+        )
+        try:
+            for hold, _ in later:
+                hold.waits_against_order = True
+            while True:
+                state = self._client().lock(take, timeout_s=timeout_s)
+                if yielding and not state.granted:
+                    while yielding:
+                        hold, holder = yielding.pop()
+                        holder.ask_to_yield(hold, None)
+                    take.wanted = Wanted.WAIT.value
+                elif not state.waiting or time.monotonic() >= deadline:
+                    return state
+        finally:
+            for hold, _ in later:
+                hold.waits_against_order = False
+
+    def begin_writing(self) -> bool:
+        """Make a reader's hold a writer's. Return False if the watchdog has released it first."""
+        if (hold := self.hold) is None or hold.reader_idle_s is None:
+            return True
+        with hold.deciding:
+            if not hold.is_over:
+                hold.reader_idle_s, hold.is_firm = None, True
+            return not hold.is_over
 
     def must_yield(self) -> bool:
         """Return whether the transaction has the write lock and has been asked to give it up."""
@@ -208,6 +273,8 @@ class WriteLock:
     def give_back(self) -> None:
         """Give the write lock back, and keep the row locks."""
         if (hold := self.hold) is not None:
+            with hold.deciding:  # A release by the watchdog must not end the next request.
+                hold.is_over = True
             self._client().note(Note(caller=hold.caller, event=hold.why_given_back))
         self._drop_hold()
         if self.token:

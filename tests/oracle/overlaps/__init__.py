@@ -1,0 +1,1 @@
+"""Transactions that overlap and pause, in two databases: only those may fail that fail on SQLite."""

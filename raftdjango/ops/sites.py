@@ -14,6 +14,7 @@ from raftdjango.conf import database_path, group_of, replicated_aliases
 from raftdjango.ops import as_of, timelines
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.status import polling
+from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -39,6 +40,7 @@ class Site:
         """Return whether it was given data in each database in which the other one has some."""
         return bool(self.filled) and all(
             alias in self.filled
+            or alias == KEYS_ALIAS  # `restore --all` leaves it alone if it has all keys.
             or of == self.of.get(alias)  # `recover --database` has left it as it was.
             or not any(map(has_data, of))
             for alias, of in earlier.of.items()
@@ -55,7 +57,7 @@ class Sites:
     def __init__(self, where: str | None, *, is_member: bool = True) -> None:
         """Without `is_member`, this machine's databases count for nothing."""
         groups = {group_of(alias): alias for alias in replicated_aliases()}
-        self._main = groups[main_group(groups)]
+        self.main_alias = groups[main_group(groups)]
         self._archives = {alias: open_archive(group, where) for group, alias in groups.items()}
         self._marks = cache(Timeline.marks)
         self._list(is_member=is_member)
@@ -73,16 +75,20 @@ class Sites:
             if is_member
             and (timeline := timelines.own_timeline(alias, self._archives[alias], found))
         }
-        self._own = Site(own[self._main][0] if self._main in own else None, own)
+        self._own = Site(own[self.main_alias][0] if self.main_alias in own else None, own)
 
     def choose(self, name: str, time_ms: int | None, *, must_be_sure: bool) -> None:
         """Take the named site, or this machine's, or else the one that ran at a time or last.
 
-        With `must_be_sure`, refuse a site without data, and one that began empty after another.
+        With `must_be_sure`, refuse a site without data, and one that began empty after another,
+        unless this machine's site goes back in its own history.
         """
-        if self._own.is_used and not (name or must_be_sure):
+        goes_back = time_ms is not None and any(
+            time_ms < each.end.latest_ms for of in self._own.of.values() for each in of
+        )
+        if self._own.is_used and not name and (goes_back or not must_be_sure):
             return
-        mains = self._found[self._main]
+        mains = self._found[self.main_alias]
         sites = [self._own if each is self._own.main else self._site_of(each) for each in mains]
         if name:
             self._chosen = self._among(self._named(sites, name), time_ms)
@@ -92,7 +98,8 @@ class Sites:
             counted += [site] * site.counts_after(counted)
         if counted and self._own not in counted:
             self._chosen = self._among(counted, time_ms)
-        if not must_be_sure or (self._chosen.main is None and counted):
+        is_own_past = goes_back and self._chosen is self._own
+        if not must_be_sure or is_own_past or (self._chosen.main is None and counted):
             return
         if not counted:
             raise CommandRefused(
@@ -100,7 +107,7 @@ class Sites:
                     "Nothing was changed, since the archive in %(place)s has no site with data. "
                     "Correct ARCHIVE, or name the right place with --archive."
                 )
-                % {"place": self._archives[self._main].place.label}
+                % {"place": self._archives[self.main_alias].place.label}
             )
         earlier = counted[: counted.index(self._chosen)]
         if earlier and not self._chosen.continues(earlier[-1]):
@@ -149,17 +156,19 @@ class Sites:
                 own = timelines.own_timeline(alias, self._archives[alias])
                 if own is not None and own.end.last >= index:
                     del applied[alias]
-            if not applied or not timelines.archiving(self._main):
+            if not applied or not timelines.archiving(self.main_alias):
                 break
         return not applied
 
     def _site_of(self, main: Timeline) -> Site:
-        others = {alias: self._beside(main, alias) for alias in self._found if alias != self._main}
-        return Site(main, {self._main: [main], **others})
+        others = {
+            alias: self._beside(main, alias) for alias in self._found if alias != self.main_alias
+        }
+        return Site(main, {self.main_alias: [main], **others})
 
     def _beside(self, main: Timeline, alias: str) -> list[Timeline]:
         """Return the timelines that another database wrote on the machines that wrote `main`."""
-        mains, own = self._found[self._main], self._own.of.get(alias, [])
+        mains, own = self._found[self.main_alias], self._own.of.get(alias, [])
         marks = {main.cluster_id, *self._marks(main)}
         found = [each for each in self._found[alias] if marks & self._marks(each)]
         if sum(each.cluster_id == main.cluster_id for each in mains) > 1:  # The site has forked.

@@ -56,7 +56,7 @@ def check_is_of(alias: str, path: Path) -> None:
         raise CommandRefused(
             gettext(
                 "Nothing was changed, since the file is no backup of %(alias)s, but of %(homes)s. "
-                "Add: --database %(home)s"
+                "Add: --database %(home)s (with --all, name the file %(home)s.sqlite3 instead)"
             )
             % {
                 "homes": " or ".join(homes),

@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import shutil
 import sqlite3
 from contextlib import ExitStack, closing
 from io import StringIO
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -18,7 +20,7 @@ from raftdjango.ops import as_of, sites, timelines, which_database
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.backup import back_up
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.verbs import backups
+from raftdjango.ops.verbs import backups, restoring
 from raftdjango.ops.verbs.operation import Dialog
 from raftdjango.ops.verbs.restoring import Restore as RestoreVerb
 from tests.applier.replica import sql
@@ -107,9 +109,9 @@ def saved(tmp_path):
     return saved
 
 
-def restored(timeline=""):
+def restored(timeline="", as_of="latest"):
     """Return the timelines that `restore --all --as-of latest` takes."""
-    verb = RestoreVerb("default", Dialog(), all=True, as_of="latest", timeline=timeline)
+    verb = RestoreVerb("default", Dialog(), all=True, as_of=as_of, timeline=timeline)
     verb.choose_site(must_be_sure=True)
     return {alias: verb.sites.choice(alias).newest().name for alias in ALIASES}
 
@@ -125,6 +127,13 @@ def test_one_name_stands_for_all_databases(site, saved):
             assert saved("--as-of", "latest", "--timeline", name[:4]) == each.names
     with pytest.raises(CommandError, match="no timeline ff"):
         saved("--as-of", "latest", "--timeline", "ff")
+
+
+def test_the_other_sites_are_listed_once(site, tmp_path):
+    site("a", "09:00").use("09:10")
+    site("b", "10:00").use("10:10")
+    told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "latest")
+    assert told.count("With --timeline") == 1
 
 
 def test_timelines_without_marks_are_matched_by_time_where_that_is_certain(site, saved):
@@ -153,6 +162,13 @@ def test_a_restored_cluster_is_the_site(site, is_here):
     assert restored() == new.use("10:10").names
 
 
+def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypatch):
+    monkeypatch.setattr(sites, "KEYS_ALIAS", "other", raising=False)
+    site("a", "09:00").use("09:10")
+    new = site("b", "10:00").use("10:10", ["other"]).restore("default")
+    assert restored() == new.names
+
+
 @pytest.mark.parametrize("is_here", [True, False])
 def test_an_empty_cluster_that_was_used_is_neither_replaced_nor_taken_unnamed(site, saved, is_here):
     lost = site("a", "09:00").use("09:10")
@@ -163,10 +179,71 @@ def test_an_empty_cluster_that_was_used_is_neither_replaced_nor_taken_unnamed(si
     assert restored(new.names["default"]) == saved("--as-of", "latest") == new.names
 
 
-def test_an_archive_without_a_site_restores_nothing(site):
+@pytest.mark.parametrize("is_here", [True, False])
+@pytest.mark.parametrize("as_of", ["now", "1 minute ago"])
+def test_a_time_that_means_the_latest_moment_takes_no_empty_cluster(site, is_here, as_of):
+    lost = site("a", "09:00").use("09:10")
+    new = site("b", "10:00", is_here=is_here)
+    assert restored(as_of=as_of) == lost.names
+    new.use("10:10", ["default"])
+    with pytest.raises(CommandRefused, match="began without the data"):
+        restored(as_of=as_of)
+    assert restored(lost.names["default"], as_of) == lost.names
+
+
+def test_a_site_that_began_empty_goes_back_in_its_own_history_unasked(site):
+    site("a", "09:00").use("09:10")
+    new = site("b", "10:00", is_here=True).use("10:10").use("10:20")
+    assert restored(as_of="2025-06-02 10:15") == new.names
+
+
+@pytest.mark.parametrize("as_of", ["latest", "now"])
+def test_an_archive_without_a_site_restores_nothing(site, as_of):
     site("a", "09:00", is_here=True)
     with pytest.raises(CommandRefused, match="has no site with data"):
-        restored()
+        restored(as_of=as_of)
+
+
+@pytest.fixture
+def restore_one(tmp_path, monkeypatch):
+    """Runs `restore` for one database, up to where it needs a raftnode."""
+    monkeypatch.setattr(RestoreVerb, "_send", Mock())
+    monkeypatch.setattr(RestoreVerb, "_replace", Mock())
+
+    def restore_one(alias, live, **options):
+        monkeypatch.setattr(restoring, "database_path", lambda alias: live)
+        pending = Mock(path=tmp_path / "prepared")
+        pending.prepare = lambda source, progress: shutil.copy(source, pending.path)
+        verb = RestoreVerb(alias, Dialog(), **options)
+        verb._restore_whole(pending)
+        return verb
+
+    return restore_one
+
+
+@pytest.mark.parametrize("alias", ALIASES)
+def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
+    site, restore_one, alias
+):
+    lost = site("a", "09:00").use("09:10")
+    new = site("b", "10:00", is_here=True)
+    verb = restore_one(alias, new.folder / alias, as_of="latest")
+    assert verb.result["as_of"]["timeline"] == lost.names[alias]
+
+
+@pytest.mark.parametrize(
+    ("alias", "has_files"), [("default", True), ("default", False), ("other", True)]
+)
+def test_a_restore_says_that_it_leaves_the_files_of_its_rows(
+    settings, tmp_path, restore_one, alias, has_files
+):
+    storage = {"BACKEND": which_database.BACKEND, "OPTIONS": {"database": "other"}}
+    settings.STORAGES = settings.STORAGES | {"default": storage}
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "tests.ops.store"]
+    table = "store_scan" if has_files else "note"
+    file = stock_database(tmp_path / "backup", f"CREATE TABLE {table} (id integer PRIMARY KEY)")
+    said = restore_one(alias, stock_database(tmp_path / "live"), file=str(file)).dialog.said
+    assert ("restore --all" in said[-1]) == (has_files and alias == "default")
 
 
 def test_a_time_needs_no_quotes(site, tmp_path):
@@ -182,8 +259,15 @@ def test_a_time_needs_no_quotes(site, tmp_path):
         (["--since", "2025-06-02T09:00", "2025-06-02T09:15"], "09:00:00.* 09:20:00"),
     ]:
         assert re.match(f"From 2025-06-02 {window}", raftctl("history", *arguments))
+
+
+@pytest.mark.parametrize("time", ["latest", "2025-06-02 09:15", "2025-06-02 9:15 am"])
+def test_the_end_of_a_time_is_not_taken_for_the_backups_name(site, tmp_path, monkeypatch, time):
+    site("a", "00:00").use("09:10").use("09:20")
+    monkeypatch.chdir(tmp_path)
     with pytest.raises(CommandError, match="Name the backup's file"):
-        raftctl("backup", "--as-of", "latest")
+        raftctl("backup", "--as-of", *time.split())
+    assert backups.Backup("default", Dialog(), as_of=["0:00", "2025-06-02"]).options.file
 
 
 def warned(*arguments):
@@ -211,12 +295,46 @@ def test_a_folder_of_the_nightly_maintenance_gives_its_newest_files(tmp_path):
     assert [part.options.file for part in parts] == [f"{tmp_path}/{n}.sqlite3" for n in names[1::2]]
 
 
+def migrated(*days):
+    values = ", ".join(f"('2025-{day}')" for day in days)
+    return (
+        f"CREATE TABLE django_migrations (applied); INSERT INTO django_migrations VALUES {values}"
+    )
+
+
+@pytest.mark.parametrize(
+    ("lost", "empty", "recovered"),
+    [
+        (migrated("01-01"), migrated("06-02"), migrated("01-01", "06-04")),
+        ("CREATE TABLE raft_file (id)", "", "CREATE TABLE raft_file (id)"),
+    ],
+)
+def test_the_nightly_files_of_an_empty_cluster_are_not_taken(tmp_path, lost, empty, recovered):
+    def night(day, script):
+        with closing(sqlite3.connect(file := tmp_path / f"default-2025060{day}T03.sqlite3")) as db:
+            db.executescript(script)
+        return str(file)
+
+    def taken():
+        verb = RestoreVerb("default", Dialog(), all=True)
+        return verb.for_each(["default"], str(tmp_path))[0].options.file
+
+    last, *later = night(1, lost), night(2, empty), night(3, empty)
+    with pytest.raises(CommandRefused, match="without the data of default-20250601T"):
+        taken()
+    for file in later:
+        shutil.move(file, f"{file}.away")
+    assert taken() == last
+    night(3, empty)
+    assert night(4, recovered) == taken()
+
+
 @pytest.mark.django_db(databases=ALIASES)
 def test_a_backup_knows_its_database(tmp_path):
     database = cluster_database(tmp_path / "db", "UPDATE raftdjango_state SET group_name = 'other'")
     back_up(database, backup := tmp_path / "backup", no_progress)
     for file in (backup, database):
-        with pytest.raises(CommandRefused, match=r"Add: --database other$"):
+        with pytest.raises(CommandRefused, match=r"Add: --database other .* other.sqlite3"):
             prepare_file(file, tmp_path / "new", "default", no_progress)
         prepare_file(file, tmp_path / "new", "other", no_progress)
         assert rows(tmp_path / "new", "PRAGMA application_id") == [(0,)]
@@ -259,5 +377,5 @@ def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
         if alias in homes:
             which_database.check_is_of(alias, tmp_path / "old")
         else:
-            with pytest.raises(CommandRefused, match=f"Add: --database {homes[0]}$"):
+            with pytest.raises(CommandRefused, match=f"Add: --database {homes[0]} "):
                 which_database.check_is_of(alias, tmp_path / "old")

@@ -5,6 +5,7 @@ A row has only the name of its file. Once that file is deleted, the next upload 
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -13,15 +14,17 @@ from django.core.files.storage import FileSystemStorage
 from django.db import Error, models
 from django.utils.translation import gettext
 
+from raftdjango.applier import open_database
 from raftdjango.ops.missing_rows.gone import COMING
 from raftdjango.ops.times import format_time
 from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case
+from raftdjango.sql.schema import fold_case, has_table
 from raftdjango.storage.backend import bucket_of
 from raftdjango.storage.tables import FILES, shown_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from raftdjango.ops.missing_rows.gone import GoneRows
     from raftdjango.ops.missing_rows.plan import Plan
@@ -68,6 +71,18 @@ def file_notes(plan: Plan, alias: str, moment_ms: int) -> Iterator[str]:
                 "database": bucket and bucket.database,
                 "time": format_time(moment_ms).replace(" ", "T"),
             }
+
+
+def databases_of_files(alias: str, backup: Path) -> list[str]:
+    """Return the other databases that keep the files of a backup's `FileField`s."""
+    with closing(open_database(backup, for_applier=False)) as connection:
+        buckets = [
+            bucket_of(field.storage)
+            for model in apps.get_models()
+            for field in model._meta.local_fields
+            if isinstance(field, models.FileField) and has_table(connection, model._meta.db_table)
+        ]
+    return sorted({each.database for each in buckets if each} - {alias})
 
 
 def _stored_files(gone: GoneRows) -> Iterator[str]:

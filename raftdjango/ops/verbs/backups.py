@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 from argparse import ArgumentTypeError
@@ -101,6 +102,13 @@ def _joined(words: list[str]) -> str | None:
     return " ".join(words) if words else None
 
 
+def _ends_with_file(words: list[str]) -> bool:
+    """Return whether the last word after `--as-of` is no part of the time."""
+    # In `--as-of 03:00 2026-12-26`, the backup is named after a day.
+    is_named_by_day = len(words) == 2 and re.fullmatch(r"[\d-]{8,}", words[1])
+    return len(words) > 1 and bool(is_named_by_day or not _is_time(words))
+
+
 class FileOperation(Operation):
     """An operation on a backup, which is a file or a moment of the archive."""
 
@@ -114,7 +122,7 @@ class FileOperation(Operation):
     def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
         super().__init__(alias, dialog, **options)
         words = _words(self.options.as_of)
-        if self.verb == Backup.verb and self.options.file is None and words[1:]:
+        if self.verb == Backup.verb and self.options.file is None and _ends_with_file(words):
             self.options.file = words.pop()
         self.options.as_of = _joined(words)
 
@@ -154,8 +162,8 @@ class FileOperation(Operation):
         index, time_ms = parse_moment(options.as_of, self.typed_ms)
         if index is None:
             self.sites = Sites(options.archive, is_member=is_member and not options.timeline)
-            is_latest = time_ms is None
-            self.sites.choose(options.timeline, time_ms, must_be_sure=must_be_sure and is_latest)
+            past_ms = None if time_ms == self.typed_ms else time_ms  # "now" is as late as "latest".
+            self.sites.choose(options.timeline, past_ms, must_be_sure=must_be_sure)
 
     def for_each(self, aliases: Iterable[str], folder: str | None) -> list[Self]:
         """Return the parts of `--all`: this operation for each database and its file."""
@@ -180,6 +188,8 @@ class FileOperation(Operation):
             alias, archive, options.as_of, options.timeline, self.typed_ms, choice
         )
         self.result["as_of"] = text.moment_json(understood)
+        if options.all and self.sites and alias != self.sites.main_alias:
+            understood = understood._replace(other_timelines=[])  # One name stands for a site.
         self.dialog.say(text.format_moment(options.as_of, understood))
         self.moment_ms = understood.asked_ms or understood.moment.time_ms
         timeline, index = understood.moment.timeline, understood.moment.index

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import has_project_tables, local_state
@@ -21,8 +21,10 @@ from raftdjango.ops.as_of import wait_for_archive
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.backup_storage import downloaded, find_storage
 from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.missing_rows.files import databases_of_files
 from raftdjango.ops.missing_rows.scratch import planned
 from raftdjango.ops.missing_rows.writing import RowWriter
+from raftdjango.ops.nightly_files import newest_file
 from raftdjango.ops.recover import node_stopped
 from raftdjango.ops.restore import begin_restore
 from raftdjango.ops.restore_preview import preview
@@ -166,12 +168,21 @@ class Restore(FileOperation):
         file = super()._file_in(folder, alias)
         if self.options.storage is not None or os.path.exists(file):  # noqa: PTH110 - never raises
             return file
-        return max(folder.glob(f"{group_of(alias)}-[0-9]*T[0-9]*.sqlite3"), default=file)
+        return newest_file(folder, group_of(alias)) or file
 
     def _restore_whole(self, restore: PendingRestore) -> None:
-        if self.options.as_of and not self.options.timeline and len(replicated_aliases()) == 1:
-            self.choose_site(must_be_sure=True)
-        if self._prepare(restore):
+        alias, is_alone = self.alias, len(replicated_aliases()) == 1
+        # Tables alone do not make this cluster the site. One without any reads another's anyway.
+        may_be_empty = is_alone or has_project_tables(database_path(alias))
+        if self.options.as_of and not self.options.timeline and may_be_empty:
+            self.choose_site(must_be_sure=is_alone or alias == DEFAULT_DB_ALIAS)
+        has_rows = self._prepare(restore)
+        if others := databases_of_files(alias, restore.path):
+            self.dialog.say(
+                f"The uploaded files in {', '.join(others)} stay as they are, so restored rows may "
+                "name files that are gone, or are other files now. restore --all takes them too."
+            )
+        if has_rows:
             self.dialog.confirm(f"Replace the database of all nodes by that of {self._name()}?")
         self._replace(restore, self._send(restore))
 

@@ -1,0 +1,53 @@
+"""Chooses among the backups that the nightly maintenance has left in a folder."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+
+from django.utils.translation import gettext
+
+from raftdjango.client.local_database import connect_read_only
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.system_tables.schema import project_tables_and_views
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def newest_file(folder: Path, group: str) -> Path | None:
+    """Return a group's newest backup, unless its database began empty after an earlier one."""
+    files = sorted(folder.glob(f"{group}-[0-9]*T[0-9]*.sqlite3"))
+    if not files:
+        return None
+    newest = files[-1]
+    for earlier in reversed(files[:-1]):
+        with suppress(sqlite3.Error, UnicodeDecodeError):  # A file is checked when it is taken.
+            if _began_after(newest, earlier):
+                raise CommandRefused(
+                    gettext(
+                        "Nothing was changed. %(newest)s is of a site that began without the data "
+                        "of %(earlier)s. To bring those back, move the files of all later runs out "
+                        "of the folder, of every database. To take the later site, move out those "
+                        "of that run and the earlier ones."
+                    )
+                    % {"newest": newest, "earlier": earlier.name}
+                )
+    return newest
+
+
+def _began_after(later: Path, earlier: Path) -> bool:
+    """A backup names no cluster. But a restore keeps the times of the migrations."""
+    new, old = _migration_times(later), _migration_times(earlier)
+    if new is None:
+        return old is not None
+    return bool(new and old and min(new) > max(old))
+
+
+def _migration_times(file: Path) -> list[str] | None:
+    """Return when each migration was applied, or None if the file has no tables at all."""
+    with closing(connect_read_only(file)) as backup:
+        if "django_migrations" not in (tables := project_tables_and_views(backup)):
+            return [] if tables else None
+        return [str(each) for (each,) in backup.execute("SELECT applied FROM django_migrations")]

@@ -187,6 +187,10 @@ def _zone(name: str) -> tzinfo | None:
         return UTC
     if offset := _OFFSET.fullmatch(name):
         length = timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
+        if offset[1] == "-" and (
+            length > timedelta(hours=12) or offset[3] not in {None, "00", "30"}
+        ):
+            raise ValueError(name)  # No place has such an offset: 14:02-14:05 is a span of time.
         return timezone(-length if offset[1] == "-" else length)
     # The zone "CET" has summer time, which the abbreviation has not.
     return ZoneInfo(name) if "/" in name else None

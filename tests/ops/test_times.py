@@ -101,7 +101,7 @@ def test_a_time_is_understood_and_can_be_typed_again_as_it_is_shown(
                 *["", "at", "25:00", "14:60", "13:00 pm", "2026-02-30 10:00", "13/13/2026"],
                 *["14.02", "Sat 14.02", "9.05pm", "12:30 a", "Dec 2026", "Dec 24 14", "Monday 9am"],
                 *["Mon, 24 Dec 2026 09:05", "9am 10am", "24.12.2026 9", "Dec 24 2026 09:05 or so"],
-                "Min 04 Jan 2026 09:05:00  CET",
+                *["Min 04 Jan 2026 09:05:00  CET", "14:02-14:05", "yesterday 09:05-09:15"],
                 *["14:02 XYZ", "14:02 CEST", "14:02 Mars/Base", "14:02 ../x", "14:02+99:00"],
                 *["3 months ago", "10 minutes", "99999999999 weeks ago", "0001-01-01", "-5"],
             ]

@@ -38,7 +38,6 @@ def test_a_file_is_told_by_its_name_and_clearing_is_no_deletion(shop: Shop) -> N
         *[f"file {n:02} 1" for n in range(10)],
         *["more files 2", "file cv.pdf 1"],
         "2 did only raftdjango's bookkeeping, for uploads, tasks or locks.",
-        "This is the database default alone. Name another with --database.",
         f"The most rows were deleted or overwritten at index {deletion}.",
         "To bring back the deleted rows, and keep all later writes:",
         f"manage.py raftctl restore --as-of {deletion - 1} --missing-rows raft_file",
@@ -69,6 +68,5 @@ def test_sent_tasks_and_released_locks_are_not_to_be_brought_back(shop: Shop) ->
     assert lines("--limit", "2")[1:] == [
         *["shard key acme in shard_1 1", "task shop.mail 2"],
         "3 did only raftdjango's bookkeeping, for uploads, tasks or locks.",
-        "This is the database default alone. Name another with --database.",
     ]
     assert lines("--table", "raft_outbox")[1:3] == ["raft_outbox 2", "raft_outbox 2"]

@@ -84,7 +84,7 @@ def _check_entries_lead_to(timeline: Timeline, base: int, path: Path) -> None:
             gettext(
                 "The archive's entries up to %(index)s give other rows than its base copy has, in "
                 "%(tables)s. Another program than Django may have written to a node's database. "
-                "Compare the nodes: manage.py raftctl verify."
+                "Compare the nodes: manage.py raftctl verify --all."
             )
             % {"index": base, "tables": ", ".join(differing)}
         )

@@ -10,6 +10,7 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
 from raftdjango.applier.digests import user_tables
+from raftdjango.conf import raftctl
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.sql.integrity import describe
 from raftdjango.sql.quoting import quote
@@ -43,9 +44,9 @@ def preview(database: Path, new: Path) -> list[TableChange]:
             gettext(
                 "Nothing was changed, since this machine's database cannot be read: %(error)s. Run "
                 "the command on another machine, or have this one check and heal its database: "
-                "manage.py raftctl verify."
+                "%(verify)s."
             )
-            % {"error": describe(error)}
+            % {"error": describe(error), "verify": raftctl("verify", database)}
         ) from error
 
 

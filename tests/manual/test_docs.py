@@ -13,6 +13,8 @@ import pytest
 
 from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
+from raftdjango.ops.verbs import BY_VERB
+from raftdjango.ops.verbs.operation import Dialog
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -57,6 +59,19 @@ def test_every_command() -> None:
     text = (DOCS / "ref/commands.md").read_text()
     for path in (ROOT / "demo_site/booking/management/commands").glob("[a-z]*.py"):
         assert f"`{path.stem}`" in text
+
+
+def test_what_each_verb_covers() -> None:
+    text = (DOCS / "ref/commands.md").read_text().partition("### Several databases and replicas")[2]
+    rows = re.findall(r"^\| (`.+`) \| (.+) \| (.+) \| (.+) \|$", text, re.MULTILINE)
+    told = {verb: facts for verbs, *facts in rows for verb in re.findall(r"`(\w+)`", verbs)}
+    assert told.keys() == BY_VERB.keys()
+    for verb, (covers, with_all, on_replica) in told.items():
+        kind = BY_VERB[verb]
+        operation = kind("default", Dialog())
+        assert covers.startswith("all") == (operation.for_all is None), verb
+        assert (with_all != "no") == hasattr(operation.options, "all"), verb
+        assert (on_replica == "yes") == (kind.works_on_replica or not kind.needs_settings), verb
 
 
 def test_every_url() -> None:

@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy as _
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.client.local_database import local_state
-from raftdjango.conf import database_path, group_of
+from raftdjango.conf import database_path, group_of, raftctl
 from raftdjango.files.places import FIT_PLACES, get_storage, why_unfit
 from raftdjango.files.progress import no_progress
 from raftdjango.ops.as_of import find_moment, now_ms, parse_moment
@@ -224,7 +224,7 @@ class Backup(FileOperation):
         _(
             "Your browser gets a checked copy of the database of the machine that serves this "
             "page, as an ordinary SQLite file. It holds all data, including sessions and password "
-            "hashes. To put it back, run: manage.py raftctl restore FILE."
+            "hashes. To put it back, run: %(restore)s."
         ),
         position=90,
         permission="backup_cluster",
@@ -359,7 +359,7 @@ class Backup(FileOperation):
         status = overview.status
         may_be_wrong = overview.is_local and (status.get("differs") or status.get("damage"))
         if not may_be_wrong and not _is_too_large_to_download(overview.alias):
-            yield cls.offer()
+            yield cls.offer(restore=raftctl("restore FILE", overview.alias))
 
     def run_in_admin(self) -> Outcome:
         alias, database = self.alias, database_path(self.alias)
@@ -368,9 +368,12 @@ class Backup(FileOperation):
             raise CommandRefused(
                 gettext(
                     "The database is larger than %(size)s, too large to download here. Run on the "
-                    "machine: manage.py raftctl backup FILE."
+                    "machine: %(backup)s."
                 )
-                % {"size": filesizeformat(DOWNLOAD_BYTES_MAX)}
+                % {
+                    "size": filesizeformat(DOWNLOAD_BYTES_MAX),
+                    "backup": raftctl("backup FILE", alias),
+                }
             )
         with scratch() as folder:
             index = back_up(database, folder / database.name, no_progress)

@@ -33,7 +33,7 @@ from raftdjango.ops.status import Unreachable, get_status, wait_for_leader
 from raftdjango.ops.undo import FILES_KEPT, WayBack, keep_way_back
 from raftdjango.ops.verbs import backup_text as text
 from raftdjango.ops.verbs.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation, scratch
-from raftdjango.ops.verbs.formatting import plain
+from raftdjango.ops.verbs.formatting import plain, shell_word
 from raftdjango.ops.verbs.operation import YES, Argument, Operation
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.system_tables.schema import AppliedState
@@ -399,8 +399,10 @@ class Adopt(Operation):
             self._adopt_in_place([self.alias])
         else:
             restore.run()
+        named = f" --database {shell_word(self.alias)}" if self.options.database else ""
         self.dialog.say(
-            "Next, run the migrations that this database lacks, on any machine: manage.py migrate."
+            "Next, run the migrations that this database lacks, on any machine: "
+            f"manage.py migrate{named}."
         )
 
     def _adopt_in_place(self, aliases: list[str]) -> None:

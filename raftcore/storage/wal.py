@@ -319,7 +319,8 @@ class WriteAheadLog:
                 if segment is None:
                     segment = self._replacing or self._sequence
                 header = self._segments[segment].header
-                base = Base(meta, first_index, segment, header.chain, self._hard_state)
+                # A pending hard state may commit entries in whose place the disk has older ones.
+                base = Base(meta, first_index, segment, header.chain, self._framed_state)
             unfinished = self._folder.base.with_suffix(".unfinished")
             try:
                 self._disk.put(unfinished, base.encode())

@@ -395,3 +395,14 @@ def test_size_may_be_asked_while_segments_go(tmp_path: Path, monkeypatch) -> Non
         (tmp_path / "0000000000000009.wal").symlink_to(tmp_path / "gone")
         assert log.size_bytes == 4096
         (tmp_path / "0000000000000009.wal").unlink()
+
+
+def test_the_base_commits_no_entry_whose_replacement_is_not_durable(tmp_path: Path) -> None:
+    with closing(open_log(tmp_path)) as log:
+        write(log, [], HardState(1))
+        log.reset(snapshot(4))
+        write(log, run(5, 8))  # No record after the base has a hard state, as in release 0.3.
+        log.append(HardState(2, None, 8), run(7, 8, term=2))
+        log.compact(snapshot(5), 5)
+    with closing(open_log(tmp_path)) as log:
+        assert (log.term(8), log.hard_state) == (1, HardState(1))

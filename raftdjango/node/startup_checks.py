@@ -152,6 +152,10 @@ def check_state(
             f"{log.term(index)}, and the database has applied one of term {state.applied_term})",
             group_dir,
         )
+    # A database with lost writes may be just as far as the copy that was about to replace it.
+    base = log.snapshot if index == log.first_index - 1 == log.last_index else None
+    if base and (base.term, base.time_ms) != (state.applied_term, state.time_ms):
+        raise LogLost(f"its log goes on from another entry {index} than its database", group_dir)
 
 
 def save_stop_index(path: Path, group_dir: Path, index: int) -> None:

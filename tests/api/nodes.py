@@ -66,6 +66,9 @@ class Group:
     def on_gone(self, peer: str) -> None:
         self.gone.add(peer)
 
+    def was_removed(self, member: str) -> bool:
+        return False
+
     def on_no_member(self, applied_index: int, terms: bytes) -> None: ...
 
     def status(self) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -85,9 +86,9 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
     assert set(LOST) <= set(take_kept_rows(cluster))
 
 
-def take_kept_rows(cluster):
+def take_kept_rows(cluster, folder=None):
     """Return the rows of the file that all members name, and end the problem as they advise."""
-    (kept,) = cluster["n1"].folder.glob("db.sqlite3.lost-writes-*")
+    (kept,) = (folder or cluster["n1"].folder).glob("db.sqlite3.lost-writes-*")
     await_advice(cluster, f"raftctl restore {kept} --missing-rows TABLE", *cluster.names)
     assert kept.stat().st_mode & 0o077 == 0
     with closing(sqlite3.connect(kept.rename(cluster.folder / "saved"))) as connection:
@@ -177,6 +178,52 @@ def test_a_former_disk_of_a_member_says_that_it_has_them(cluster):
     cluster.start("n1", wait=False)
     assert "it has writes that the cluster has lost" in cluster.await_end("n1")
     assert cluster.rows("n1") == LOST
+
+
+def test_a_former_disk_that_is_further_does_not_displace_the_member(cluster):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    image = cluster["n1"].take_image()
+    wipe(cluster, "n1")
+    cluster.start("n1").await_ready("n1")
+    await_voters(cluster, *cluster.names)
+    members = cluster["n2"].group().state.roster.rows
+    cluster.kill("n1")
+    cluster["n1"].put_image(image)
+    cluster.start("n1", wait=False)
+    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert cluster["n2"].group().state.roster.rows == members
+
+
+def test_the_file_is_kept_on_the_disk_of_a_linked_database(cluster):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    (disk := cluster.folder / "disk").mkdir()
+    for path in cluster["n1"].folder.glob("db.sqlite3*"):
+        path.rename(disk / path.name)
+    cluster.database("n1").symlink_to(disk / "db.sqlite3")
+    await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
+    ask(cluster, "n1", Resync(), through="n2")
+    await_advice(cluster, "n1 has kept writes", *cluster.names)
+    assert take_kept_rows(cluster, disk) == LOST
+
+
+@pytest.mark.parametrize("in_a_new_term", [False, True], ids=["old term", "same new term"])
+def test_a_crash_before_a_copy_is_installed_that_is_just_as_far(cluster, in_a_new_term):
+    lose_writes(cluster, in_a_new_term=in_a_new_term)
+    cluster.kill("n1")
+    notes, n1 = Notes(cluster, "n2"), cluster["n1"]
+    await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
+    index = cluster.status("n1")["applied_index"]
+    while cluster.status("n2")["last_index"] < index - 1:  # The last entry lets n1 in again.
+        notes.write()
+    with mock.patch("raftdjango.node.member.install", lambda context: n1.die()):
+        ask(cluster, "n1", Resync(), through="n2")
+        cluster.await_end("n1")
+    assert f"as of index {index}:" in cluster.log_of("n1")
+    cluster.start("n1").await_ready("n1")
+    notes.assert_everywhere()
+    assert take_kept_rows(cluster) == LOST
 
 
 def test_a_member_that_only_stalled_finds_it_out(cluster):

@@ -59,6 +59,9 @@ class Receiver(Protocol):
     def on_gone(self, peer: NodeId) -> None:
         """Handle the loss of all connections to a peer. Most likely its process has ended."""
 
+    def was_removed(self, member: NodeId) -> bool:
+        """Return whether this node's log has removed the member, which can never return."""
+
     def on_no_member(self, applied_index: int, terms: bytes) -> None:
         """Handle a peer's claim that this machine is not a member.
 

@@ -205,7 +205,8 @@ class Transport:
 
         The peer may have joined while this node was down, and may be the only node that can lead.
         This node would then never learn of the peer from its own log. So it adopts the table of
-        members that the peer sends along, if that is newer. The table is committed.
+        members that the peer sends along, if that is newer. The table is committed. A former disk
+        of a member may be further too, with writes that the cluster has lost, but it was removed.
         """
         me, table = self.identity, introduction.members
         known = self.roster.members.get(sender.node_id)
@@ -220,7 +221,11 @@ class Transport:
                 MemberRow(row.id, row.url, row.incarnation, MemberRole(row.role))
                 for row in table.rows
             ]
-            if any(row.node_id == self._member_id(me.node_id) for row in rows):
+            is_former = any(
+                row.incarnation == sender.incarnation and self._receiver.was_removed(row.node_id)
+                for row in rows
+            )
+            if not is_former and any(row.node_id == self._member_id(me.node_id) for row in rows):
                 self.roster.set_members(rows, table.index)
                 self.on_members()
         self.admit(sender, nodes_of(introduction))

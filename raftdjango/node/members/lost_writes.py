@@ -168,10 +168,12 @@ def keep_if_lost(database: Path, terms: bytes, *, has_joined: bool) -> None:
 
 
 def _kept_beside(database: Path) -> list[Path]:
+    database = database.resolve()
     return sorted(database.parent.glob(f"{glob.escape(database.name)}.lost-writes-*[0-9]"))
 
 
 def _place_for(database: Path, applied: AppliedState) -> Path:
+    database = database.resolve()  # A link may be in a folder that the next deployment removes.
     end = f"lost-writes-{applied.applied_term}-{applied.applied_index}"
     return database.with_name(f"{database.name}.{end}")
 

@@ -268,6 +268,9 @@ class Replication(Part):
         record = self._state.peers[peer]
         record.gone_at = record.gone_at or self._state.now()
 
+    def was_removed(self, member: str) -> bool:
+        return member in self._state.core.membership.removed
+
     def on_no_member(self, applied_index: int, terms: bytes) -> None:
         # The identity file names the cluster even if the database was lost. A node that has a
         # leader is a member that is still catching up, and a peer that is behind knows nothing.
@@ -277,8 +280,8 @@ class Replication(Part):
             return
         if index := history.first_difference(state.history, history.decode(terms)):
             state.process.fail(
-                f"{state.roster.removed} Keep {state.database} with its -wal file: it has writes "
-                f"that the cluster has lost, from entry {index} on. "
+                f"{state.roster.removed} Keep {state.database.resolve()} with its -wal file: it "
+                f"has writes that the cluster has lost, from entry {index} on. "
                 + history.how_to_bring_back(state.name, "FILE")
             )
         elif applied_index >= state.applied_index:

@@ -160,9 +160,8 @@ def test_a_member_that_was_removed_meanwhile_says_that_it_has_them(cluster):
     change(cluster, "n2", ChangeMember("n1", role=MemberRole.LEAVING))
     members = "SELECT node_id FROM raftdjango_member"
     wait_until(lambda: all(len(cluster.rows(n, members)) == 2 for n in ("n2", "n3")), "the removal")
-    await_advice(
-        cluster.start("n1"), "n1 is not ready: it has writes that the cluster has lost", "n1"
-    )
+    cluster.start("n1", wait=False)
+    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
     assert cluster.rows("n1") == LOST
 
 

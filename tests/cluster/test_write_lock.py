@@ -30,7 +30,7 @@ def holder_of(site: Site, machine: int = 0) -> Worker:
 def test_an_idle_holder_yields_and_keeps_its_keys(
     site: Site, case: str, machines: tuple[int, ...], mode: str
 ) -> None:
-    holder = site.worker(machines[0], mode=mode, timeout=0.5 if mode == "IMMEDIATE" else NEVER_S)
+    holder = site.worker(machines[0], mode=mode, timeout=0.5)
     other = site.worker(machines[1], number=1)
     holder.call("enter")
     keys = {f"{case} first": holder.call("create_item", f"{case} first")}

@@ -10,6 +10,8 @@ from contextlib import closing
 ALIASES, KEYS = ["default", "other"], [1, 2, 3]
 LOCKS = {"lock": {}, "skip_locked": {"skip_locked": True}, "nowait": {"nowait": True}}
 READ, WRITE = "SELECT value FROM cell WHERE id = ?", "UPDATE cell SET value = ? WHERE id = ?"
+ENDING_S = 1
+"""A worker does not wait until the leader has heard that its locks have ended."""
 
 
 class Judge:
@@ -115,13 +117,18 @@ class Judge:
                     values[step["key"]] = step["value"]
 
     def _met_row_lock(self, program, alias):
+        """While any row is locked, a writer locks the rows that it changes too."""
         own = steps_of(program, alias)
-        keys = {step["key"] for step in own if step["action"] != "read"}
+        keys = {step["key"] for step in own if step["action"] != "read"} - {None}
+        parts = [steps_of(each, alias) for each in self._programs if each is not program]
+        beside = [steps for steps in parts if steps and overlap(own, steps, ENDING_S)]
+        locks = [steps for steps in parts if any(step["action"] in LOCKS for step in steps)]
         return any(
-            step["key"] in keys and step["action"] in LOCKS and overlap(own, steps_of(other, alias))
-            for other in self._programs
-            if other is not program
-            for step in steps_of(other, alias)
+            step["key"] in keys
+            and step["action"] != "read"
+            and any(overlap(steps, each, ENDING_S) for each in locks)
+            for steps in beside
+            for step in steps
         )
 
     def _was_in_deadlock(self, program, alias):
@@ -160,5 +167,9 @@ def steps_of(program, alias):
     return [step for step in program["steps"] if step["alias"] == alias]
 
 
-def overlap(one, other):
-    return one[0]["began"] <= other[-1]["ended"] and other[0]["began"] <= one[-1]["ended"]
+def overlap(one, other, slack_s=0):
+    began, ended = (
+        max(one[0]["began"], other[0]["began"]),
+        min(one[-1]["ended"], other[-1]["ended"]),
+    )
+    return began <= ended + slack_s

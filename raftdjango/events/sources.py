@@ -59,7 +59,7 @@ def local_database(alias: str) -> Iterator[sqlite3.Connection]:
     connection.ensure_connection()
     with connection.wrap_database_errors:
         replication_of(connection).freshness.before_reading_changes()
-        yield connection.connection
+        yield replication_of(connection).capture.connection
 
 
 @dataclass(frozen=True)

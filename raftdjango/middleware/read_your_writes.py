@@ -195,9 +195,9 @@ def _local_position(alias: str) -> tuple[tuple[str, str], int]:
     connection.ensure_connection()
     try:
         # The raw connection bypasses the query log and execute wrappers.
-        row = connection.connection.execute(STATE_SQL).fetchone()
+        rows = connection.connection.rows(STATE_SQL)
     except sqlite3.Error:
-        row = None  # The raftnode has not created the system tables yet.
-    cluster, applied_index = row or (b"", 0)
+        rows = []  # The raftnode has not created the system tables yet.
+    cluster, applied_index = rows[0] if rows else (b"", 0)
     cluster = (cluster or b"")[: SHARD_ID_BYTES if is_shard(alias) else None]
     return (cluster.hex(), group_of(alias)), int(applied_index)

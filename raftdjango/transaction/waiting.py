@@ -26,10 +26,10 @@ def applied_index(connection: BaseDatabaseWrapper) -> float:
     """Return the last log index that the local database shows, or infinity if it has no log."""
     # The driver's connection keeps this query out of query logs and execute wrappers.
     connection.ensure_connection()
+    replication = getattr(connection, "replication", None)
+    driver = replication.capture.connection if replication else connection.connection
     try:
-        rows = connection.connection.execute(
-            "SELECT applied_index FROM raftdjango_state"
-        ).fetchall()
+        rows = driver.execute("SELECT applied_index FROM raftdjango_state").fetchall()
     except sqlite3.Error:
         return float("inf")  # The database is not replicated, so there is nothing to wait for.
     return rows[0][0] if rows else float("inf")

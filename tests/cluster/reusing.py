@@ -29,8 +29,8 @@ def request(view: Callable[[], Any], handler: type | None = None) -> list[Any]:
         request_started.send(None)
         try:
             connection.ensure_connection()
-            is_reused = _latest() is connection.connection
-            _latest = weakref.ref(connection.connection)
+            is_reused = _latest() is connection.replication.capture.connection
+            _latest = weakref.ref(connection.replication.capture.connection)
             return [is_reused, view()]
         finally:
             request_finished.send(handler)
@@ -77,7 +77,7 @@ def _pragma() -> None:
 
 
 def _half_read() -> object:
-    cursor = sqlite3.Cursor(connection.connection).execute("SELECT * FROM sqlite_master")
+    cursor = connection.connection.cursor(sqlite3.Cursor).execute("SELECT * FROM sqlite_master")
     cursor.fetchone()
     return cursor
 

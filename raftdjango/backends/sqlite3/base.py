@@ -30,6 +30,7 @@ from raftdjango.backends.sqlite3.features import DatabaseFeatures
 from raftdjango.backends.sqlite3.iterator import (
     ChunkedCursor,
     ChunkPool,
+    HoldingCursor,
     ReadOnlyConnection,
     SpillingCursor,
 )
@@ -85,7 +86,7 @@ class ReplicatedDatabaseWrapperMixin:
             )
         return params
 
-    def get_new_connection(self, conn_params: dict[str, Any]) -> LockedConnection:
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """Return a connection to the local file with capture and guard, new or as good as new."""
         catch_up(self.alias)  # type: ignore[attr-defined]
         self.database_file = DatabaseFile(os.fspath(conn_params["database"]))
@@ -93,7 +94,7 @@ class ReplicatedDatabaseWrapperMixin:
         self._reusable = idle_connections.take(self.alias, self.database_file, options)  # type: ignore[attr-defined]
         if self._reusable is not None:
             self.replication.attach(self._reusable.local)
-            return self._reusable.local.connection
+            return self._reusable.lend()
         try:
             connection: LockedConnection = self._connect(conn_params, LockedConnection)
         except DriverError as error:
@@ -115,6 +116,7 @@ class ReplicatedDatabaseWrapperMixin:
         commands = [command for command in self.init_commands if command.strip()]
         if may_keep_file_open(self.alias) and commands == self._init_pragmas():  # type: ignore[attr-defined]
             self._reusable = Reusable(local, self.database_file, options)
+            return self._reusable.lend()
         return connection
 
     def _connect(self, conn_params: dict[str, Any], factory: type[T]) -> T:
@@ -132,13 +134,14 @@ class ReplicatedDatabaseWrapperMixin:
 
     def create_cursor(self, name: str | None = None) -> ReplicatedCursor:
         """Return a cursor whose writes are replicated."""
-        return self.replicated_cursor(ReplicatedCursor)
+        return self.replicated_cursor(HoldingCursor)
 
-    def replicated_cursor(self, factory: type[ReplicatedCursor]) -> ReplicatedCursor:
+    def replicated_cursor(self, factory: type[HoldingCursor]) -> ReplicatedCursor:
         """Return a cursor of this class that executes through the connection's transaction."""
-        cursor = self.connection.cursor(factory=factory)
+        cursor = self.replication.capture.connection.cursor(factory=factory)
+        cursor.connection = self.connection
         cursor.execute_statement = self.replication.transaction.execute
-        return cursor  # type: ignore[no-any-return]
+        return cursor
 
     def chunked_cursor(self) -> Any:
         """Return a cursor for `iterator()`, which keeps few rows in memory: see `iterator.py`."""
@@ -200,11 +203,12 @@ class ReplicatedDatabaseWrapperMixin:
         reusable, self._reusable = self._reusable, None
         self.replication.detach()
         self._chunk_pool.close()
-        if self._may_reuse and reusable is not None and reusable.make_as_new():
-            self.connection = None  # Another thread may take it at once.
-            idle_connections.keep(self.alias, reusable)  # type: ignore[attr-defined]
-        else:
+        if not self._may_reuse or reusable is None:
             super()._close()  # type: ignore[misc]
+            return
+        self.connection = None  # This ends the loan, unless the project or a cursor has it too.
+        with self.wrap_database_errors:
+            idle_connections.give_back(self.alias, reusable)  # type: ignore[attr-defined]
 
     def forget_parent(self: Any) -> None:
         """In a forked child, close all that is the parent's. An open transaction is lost here."""

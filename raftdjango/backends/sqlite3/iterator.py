@@ -103,9 +103,14 @@ class ChunkedCursor(SQLiteCursorWrapper):
             pool.give_back(self.connection)
 
 
-class SpillingCursor(ReplicatedCursor):
-    """Reads a result on the transaction's connection, and buffers a large one in a
-    temporary file."""
+class HoldingCursor(ReplicatedCursor):
+    """A cursor whose `connection` can be set, to the request's `Loan`: see `reuse.py`."""
+
+    connection: Any = None
+
+
+class SpillingCursor(HoldingCursor):
+    """Reads a result on the transaction's connection, and buffers a large one in a file."""
 
     _result: ResultDigest | None = None
     _spilled: Iterator[tuple[Any, ...]] | None = None

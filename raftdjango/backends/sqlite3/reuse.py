@@ -5,17 +5,18 @@ schema and compiles every statement again, and a transaction creates its journal
 while it has the write lock. That doubles the time of a page.
 
 A kept connection follows the data and the schema as a persistent one does. It is kept only if the
-next request could not tell it from a new one: the project has changed nothing on it, and refers to
-it no longer.
+next request could not tell it from a new one, and nothing of the last request can still reach it.
+So a request never gets the connection itself, but a `Loan`, to which its cursors refer too. The
+connection is kept if the loan has ceased to exist, and has never given out a part of it.
 """
 
 from __future__ import annotations
 
 import atexit
 import sqlite3
-import sys
+import weakref
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3 import forking
 
@@ -25,28 +26,61 @@ if TYPE_CHECKING:
 
 IDLE_MAX = 8
 """The most idle connections that a process keeps for each database."""
+HARMLESS = frozenset(
+    {"fetch", "getlimit", "in_transaction", "is_customised", "lock", "rows", "text_factory"}
+)
+"""What Django and the backend read of a connection. It changes nothing, and opens no cursor."""
+
+
+class Loan:
+    """`connection.connection` during one request. It passes everything on to the driver's."""
+
+    def __init__(self, reusable: Reusable) -> None:
+        object.__setattr__(self, "_reusable", reusable)
+
+    def __getattribute__(self, name: str) -> Any:
+        reusable = object.__getattribute__(self, "_reusable")
+        found = getattr(reusable.local.connection, name)
+        reusable.is_exposed |= name not in HARMLESS and name != "__class__"  # for `isinstance()`
+        return found
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self.__getattribute__("__setattr__")(name, value)
+
+    def __delattr__(self, name: str) -> None:
+        self.__getattribute__("__delattr__")(name)
+
+    def __enter__(self) -> Any:
+        return self.__getattribute__("__enter__")()
+
+    def __exit__(self, *error: object) -> Any:
+        return self.__getattribute__("__exit__")(*error)
 
 
 class Reusable:
     """A connection with its capture, and what it was like when it was new."""
 
     def __init__(self, local: LocalTransaction, file: DatabaseFile, options: object) -> None:
-        """`options` is all that the connection was made from. The caller refers to it once."""
+        """`options` is all that the connection was made from."""
         self.local, self._options = local, options
+        self.is_exposed = False
+        """Whether the driver's own API was used, which sets things and makes cursors and blobs."""
         files = file.identities()
         self._files = files if None not in files and file.is_here() else None
-        self._references = self._count_references()
         self._changes = local.connection.total_changes
         local.guard.has_set_pragma = False  # Those of `init_command` are among the options.
+
+    def lend(self) -> Any:
+        """Return what stands for the connection until Django closes it."""
+        loan = Loan(self)
+        self._loan = weakref.ref(loan)
+        return loan
 
     def make_as_new(self) -> bool:
         """Clear what a request has left behind. Return False if the connection must be closed."""
         local = self.local
-        if (
-            local.connection.in_transaction
-            or local.connection.is_configured
-            or self._count_references() != self._references
-        ):
+        is_held = self._loan() is not None or self.is_exposed
+        if is_held or local.connection.in_transaction or local.guard.has_set_pragma:
             return False
         if local.connection.total_changes != self._changes:
             try:
@@ -60,10 +94,6 @@ class Reusable:
         """Return whether a new connection would have the same options and open the same files."""
         return self._options == options and self._files == file.identities()
 
-    def _count_references(self) -> int:
-        # Every cursor and blob counts. A half-read one would show the next request old data.
-        return sys.getrefcount(self.local.connection)
-
 
 class IdleConnections:
     """The idle connections by alias. A lock could deadlock a signal handler or a forked child."""
@@ -71,10 +101,10 @@ class IdleConnections:
     def __init__(self) -> None:
         self._idle: dict[str, deque[Reusable]] = {}
 
-    def keep(self, alias: str, reusable: Reusable) -> None:
-        """Keep a connection that is as new, or close it if enough are idle."""
+    def give_back(self, alias: str, reusable: Reusable) -> None:
+        """Keep a connection, or close it if enough are idle or it is not as new."""
         idle = self._idle.setdefault(alias, deque())
-        if len(idle) < IDLE_MAX:
+        if len(idle) < IDLE_MAX and reusable.make_as_new():
             idle.append(reusable)
         else:
             reusable.local.connection.close()
@@ -88,14 +118,12 @@ class IdleConnections:
         return None
 
     def close(self) -> None:
-        """Close all idle connections."""
+        """Close all idle connections. A forked child does too: no thread was using them."""
         for alias in list(self._idle):
             while reusable := self._pop(alias):
                 reusable.local.connection.close()
 
-    def forget_parent(self) -> None:
-        """In a forked child, close the parent's connections. No thread was using them."""
-        self.close()
+    forget_parent = close
 
     def _pop(self, alias: str) -> Reusable | None:
         try:

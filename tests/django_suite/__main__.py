@@ -100,7 +100,7 @@ class Run:
 
     @property
     def skipped(self) -> int:
-        """How many of them Django, or the backend's `django_test_skips`, left out."""
+        """How many of them Django, or `skips.py`, left out."""
         return sum(
             map(int, re.findall(r"^(?:OK|FAILED) .*skipped=(\d+)", self.output, re.MULTILINE))
         )

@@ -6,6 +6,10 @@ import os
 
 import django
 
+from tests.django_suite.skips import leave_out
+
+leave_out()
+
 DATABASES = {
     alias: {
         "ENGINE": "raftdjango.backends.sqlite3",

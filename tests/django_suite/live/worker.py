@@ -28,6 +28,7 @@ from raftdjango.entries import (
 from tests.django_suite.live.creation import LiveCreation
 from tests.django_suite.live.outcomes import Outcomes
 from tests.django_suite.live.settings import NODE
+from tests.django_suite.skips import leave_out
 from tests.harness import Replicas
 
 
@@ -75,6 +76,7 @@ def _queries(context: _AssertNumQueriesContext) -> int:
 
 def become_worker() -> None:
     """Use the files of a node as its web worker; compare the databases of all nodes after each test."""
+    leave_out()
     for alias in connections:
         substitutes[alias] = Parts(client=lambda django: CountingClient(django.alias))
         connections[alias].creation = LiveCreation(connections[alias])

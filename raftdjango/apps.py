@@ -34,11 +34,11 @@ class RaftDjangoConfig(AppConfig):
                 config.ready = _ignoring_database_errors(config.name, config.ready)  # type: ignore[method-assign]
 
     def ready(self) -> None:
-        """Register the system checks, and the hooks in Django's requests, commands and cache."""
-        import raftdjango.checks
-        import raftdjango.patches.cache
-        import raftdjango.patches.callers
-        import raftdjango.patches.requests  # noqa: F401
+        """Register the system checks, and make the patches of Django that the project needs."""
+        import raftdjango.checks  # noqa: F401
+        from raftdjango.patches.table import patch_django
+
+        patch_django()
 
 
 def _ignoring_database_errors(name: str, ready: Callable[[], None]) -> Callable[[], None]:

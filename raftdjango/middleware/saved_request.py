@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from django.contrib.messages.storage.base import BaseStorage
 from django.contrib.sessions.backends.base import SessionBase
-from django.db.models import Model
-from django.db.models.base import ModelState
+from django.db.models import Model, base
 from django.http import QueryDict
+from django.utils import functional
 from django.utils.datastructures import MultiValueDict
-from django.utils.functional import LazyObject, empty
+from django.utils.functional import LazyObject
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
@@ -50,7 +50,7 @@ class SavedRequest:
         found: dict[int, Any] = {}
         for name, value in self._attributes.items():
             lazy = _has_type(value, LazyObject)
-            if lazy and value._wrapped is empty:
+            if lazy and value._wrapped is functional.empty:
                 self._unevaluated.append(value)
             else:
                 value = value._wrapped if lazy else value
@@ -107,7 +107,7 @@ class SavedRequest:
         self._request.META.clear()
         self._request.META.update(self._meta)
         for lazy in self._unevaluated:
-            lazy._wrapped = empty
+            lazy._wrapped = functional.empty
         for instance, contents in self._object_states:
             vars(instance).clear()
             vars(instance).update(_copy_containers(contents))
@@ -164,7 +164,7 @@ def _collect_objects(value: Any, found: dict[int, Any], *, any_type: bool = Fals
         for each in getattr(value, "storages", ()):  # The default storage consists of several.
             _collect_objects(each, found)
     state = attributes.get("_state")
-    if _has_type(value, Model) and _has_type(state, ModelState):
+    if _has_type(value, Model) and _has_type(state, base.ModelState):
         found[id(state)] = state
         for each in list(vars(state).get("fields_cache", {}).values()):
             _collect_objects(each, found)

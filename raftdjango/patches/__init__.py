@@ -1,1 +1,1 @@
-"""What raftdjango changes in Django. Importing a module applies its patches: `apps.py` does."""
+"""What raftdjango changes in Django. `table.py` lists the patches, and makes them."""

@@ -1,4 +1,4 @@
-"""Patches Django to say which request, command or task it runs, when this module is imported."""
+"""Patches Django to say which request, command or task it runs."""
 
 from __future__ import annotations
 
@@ -7,18 +7,19 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
-from django.core.handlers.base import BaseHandler
-from django.core.management.base import BaseCommand
-
 from raftdjango.client.callers import running
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from django.core.handlers.base import BaseHandler
+    from django.core.management.base import BaseCommand
     from django.http import HttpRequest
 
 
-def _in_request(get_response: Callable[..., Any]) -> Callable[..., Any]:
+def in_request(get_response: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.get_response`."""
+
     @functools.wraps(get_response)
     def named(self: BaseHandler, request: HttpRequest) -> Any:
         outer = running.set(request)
@@ -30,7 +31,9 @@ def _in_request(get_response: Callable[..., Any]) -> Callable[..., Any]:
     return named
 
 
-def _in_async_request(get_response: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+def in_async_request(get_response: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.get_response_async`."""
+
     @functools.wraps(get_response)
     async def named(self: BaseHandler, request: HttpRequest) -> Any:
         outer = running.set(request)
@@ -42,7 +45,9 @@ def _in_async_request(get_response: Callable[..., Awaitable[Any]]) -> Callable[.
     return named
 
 
-def _in_command(execute: Callable[..., Any]) -> Callable[..., Any]:
+def in_command(execute: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseCommand.execute`."""
+
     @functools.wraps(execute)
     def named(self: BaseCommand, /, *args: Any, **options: Any) -> Any:
         outer = running.set(f"command {type(self).__module__.rpartition('.')[2]}")
@@ -53,10 +58,6 @@ def _in_command(execute: Callable[..., Any]) -> Callable[..., Any]:
 
     return named
 
-
-BaseHandler.get_response = _in_request(BaseHandler.get_response)  # type: ignore[method-assign]
-BaseHandler.get_response_async = _in_async_request(BaseHandler.get_response_async)  # type: ignore[method-assign]
-BaseCommand.execute = _in_command(BaseCommand.execute)  # type: ignore[method-assign]
 
 _around_tasks: ContextVar[tuple[HttpRequest | str | None, ...]] = ContextVar(
     "raftdjango_around_tasks", default=()

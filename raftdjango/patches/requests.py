@@ -1,4 +1,4 @@
-"""Patches Django's request handling for a replicated site, when this module is imported.
+"""Patches Django's request handling for a replicated site.
 
 A failed save of a session is answered with 503, `ATOMIC_REQUESTS` defers the write lock for GET,
 HEAD and OPTIONS, and connections are closed after an ASGI request. A request for the admin's
@@ -14,9 +14,7 @@ from typing import TYPE_CHECKING, Any
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.conf import settings
 from django.contrib.sessions.exceptions import SessionInterrupted
-from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.handlers.asgi import ASGIHandler
-from django.core.handlers.base import BaseHandler
 from django.core.signals import request_finished
 from django.db import connections
 from django.dispatch import receiver
@@ -31,6 +29,8 @@ from raftdjango.exceptions import ReplicationError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from django.contrib.sessions.middleware import SessionMiddleware
+    from django.core.handlers.base import BaseHandler
     from django.http import HttpRequest
 
     ProcessResponse = Callable[[SessionMiddleware, HttpRequest, HttpResponse], HttpResponse]
@@ -86,9 +86,6 @@ def _reason(error: BaseException | None) -> ReplicationError | None:
     return error
 
 
-SessionMiddleware.process_response = saving_sessions(SessionMiddleware.process_response)  # type: ignore[assignment,method-assign]
-
-
 def reading_side_by_side(make_view_atomic: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `BaseHandler.make_view_atomic` so that safe requests get deferred transactions."""
 
@@ -119,9 +116,6 @@ def reading_side_by_side(make_view_atomic: Callable[..., Any]) -> Callable[..., 
     return made
 
 
-BaseHandler.make_view_atomic = reading_side_by_side(BaseHandler.make_view_atomic)  # type: ignore[method-assign]
-
-
 def reading_locally(get_response: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `BaseHandler.get_response` or its async twin to exempt the cluster page.
 
@@ -134,10 +128,6 @@ def reading_locally(get_response: Callable[..., Any]) -> Callable[..., Any]:
         return (get_locally if is_for_cluster_page(request) else get_response)(self, request)
 
     return markcoroutinefunction(get) if iscoroutinefunction(get_response) else get
-
-
-BaseHandler.get_response = reading_locally(BaseHandler.get_response)  # type: ignore[method-assign]
-BaseHandler.get_response_async = reading_locally(BaseHandler.get_response_async)  # type: ignore[method-assign]
 
 
 @receiver(request_finished)

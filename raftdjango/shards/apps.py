@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from django.apps import AppConfig
 
 
@@ -10,8 +12,7 @@ class ShardsConfig(AppConfig):
     label = "raftdjango_shards"
 
     def ready(self) -> None:
-        from raftdjango.shards.lookups import register_lookups
-        from raftdjango.shards.patches import patch_django
+        with suppress(ImportError):  # A system check names the class that Django lacks.
+            from raftdjango.shards.lookups import register_lookups
 
-        register_lookups()
-        patch_django()
+            register_lookups()

@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
+from django.db.backends import utils
 from django.db.backends.sqlite3 import base as sqlite3
-from django.db.backends.utils import debug_transaction
 from django.utils.functional import cached_property, classproperty
 from django.utils.module_loading import import_string
 
@@ -255,12 +255,12 @@ class ReplicatedDatabaseWrapperMixin:
 
     def _commit(self) -> None:
         if self.connection is not None:
-            with debug_transaction(self, "COMMIT"), self.wrap_database_errors:
+            with utils.debug_transaction(self, "COMMIT"), self.wrap_database_errors:
                 self.replication.transaction.commit()
 
     def _rollback(self) -> None:
         if self.connection is not None:
-            with debug_transaction(self, "ROLLBACK"), self.wrap_database_errors:
+            with utils.debug_transaction(self, "ROLLBACK"), self.wrap_database_errors:
                 self.replication.transaction.roll_back()
 
     @property

@@ -15,8 +15,7 @@ from itertools import accumulate, chain
 from typing import TYPE_CHECKING, Any
 
 from django.db.backends.utils import strip_quotes
-from django.db.models import AutoField, BigAutoField, Func, SmallAutoField, Subquery
-from django.db.models.expressions import DatabaseDefault
+from django.db.models import AutoField, BigAutoField, Func, SmallAutoField, Subquery, expressions
 from django.db.models.functions import Now
 from django.db.models.sql import Query, compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler
@@ -57,7 +56,7 @@ class _NowAsValue:
     _is_inside = False
 
     @cached_property
-    def _now(self) -> str:
+    def _present_time(self) -> str:
         """The present time, read once, since SQLite also gives a whole statement one time."""
         return str(evaluate(_NOW % ()))
 
@@ -71,8 +70,8 @@ class _NowAsValue:
         finally:
             self._is_inside = False
         if sql == _NOW:
-            return "%s", [self._now]
-        return (sql.replace(_NOW, f"'{self._now}'") if _NOW in sql else sql), parameters
+            return "%s", [self._present_time]
+        return (sql.replace(_NOW, f"'{self._present_time}'") if _NOW in sql else sql), parameters
 
 
 class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
@@ -132,7 +131,8 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
     def pre_save_val(self, field: Any, obj: Any) -> Any:
         """Return a field's value. A `db_default` with `Now()` is written out, to become a value."""
         value = super().pre_save_val(field, obj)
-        if type(value) is DatabaseDefault and hasattr(default := field.db_default, "flatten"):
+        is_default = type(value) is expressions.DatabaseDefault
+        if is_default and hasattr(default := field.db_default, "flatten"):
             return default if Now in map(type, default.flatten()) else value
         return value
 

@@ -12,6 +12,7 @@ import pickle
 import sqlite3
 import tempfile
 from collections import deque
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -152,23 +153,11 @@ class SpillingCursor(HoldingCursor):
     def fetchmany(self, size: int | None = None) -> list[Any]:
         if self._spilled is None:
             return super().fetchmany(size)
-        rows = []
-        for _ in range(self.arraysize if size is None else size):
-            row = next(self._spilled, None)
-            if row is None:
-                break
-            rows.append(self.apply_row_factory(row))
-        return rows
+        rows = islice(self._spilled, max(0, self.arraysize if size is None else size))
+        return list(map(self.apply_row_factory, rows))
 
     def fetchall(self) -> list[Any]:
-        return (
-            super().fetchall()
-            if self._spilled is None
-            else list(map(self.apply_row_factory, self._spilled))
-        )
-
-    def __iter__(self) -> Self:
-        return self
+        return super().fetchall() if self._spilled is None else list(self)
 
 
 def _unpickled(file: Any) -> Iterator[tuple[Any, ...]]:

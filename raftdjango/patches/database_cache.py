@@ -12,8 +12,10 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
+from django.conf import settings
 from django.core.cache.backends.db import DatabaseCache
 from django.db import connections, router
+from django.utils.module_loading import import_string
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import replicated_aliases
@@ -23,6 +25,25 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _is_reading = ContextVar("raftdjango_cache_is_reading", default=False)
+
+
+def is_replicated() -> bool:
+    """Return whether one of `CACHES` may be a `DatabaseCache` in a replicated database."""
+    return any(map(_may_be_replicated, settings.CACHES.values()))
+
+
+def _may_be_replicated(options: dict[str, Any]) -> bool:
+    backend: Any = object
+    with suppress(Exception):  # Django reports such a setting when the cache is used.
+        backend = import_string(options["BACKEND"])
+    if not (isinstance(backend, type) and issubclass(backend, DatabaseCache)):
+        return False
+    try:
+        model = DatabaseCache(options.get("LOCATION", ""), {}).cache_model_class
+        # Django's own `router` may still have the routers from before `override_settings()`.
+        return type(router)().db_for_write(model) in replicated_aliases()
+    except Exception:  # A router may be able to answer only during a request.
+        return True
 
 
 def _is_read_only(cache: DatabaseCache) -> bool:
@@ -36,7 +57,7 @@ def _is_read_only(cache: DatabaseCache) -> bool:
     return False
 
 
-def _if_possible(write: Callable[..., bool]) -> Callable[..., bool]:
+def if_possible(write: Callable[..., bool]) -> Callable[..., bool]:
     """Wrap a method of the cache so that it returns False if the cluster takes no writes."""
 
     @functools.wraps(write)
@@ -48,7 +69,9 @@ def _if_possible(write: Callable[..., bool]) -> Callable[..., bool]:
     return tried
 
 
-def _reading(get_many: Callable[..., Any]) -> Callable[..., Any]:
+def reading(get_many: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `get_many()` so that `deleting` can tell its deletions from the project's."""
+
     @functools.wraps(get_many)
     def read(*args: Any, **kwargs: Any) -> Any:
         token = _is_reading.set(True)
@@ -60,18 +83,12 @@ def _reading(get_many: Callable[..., Any]) -> Callable[..., Any]:
     return read
 
 
-def _deleting(delete_many: Callable[..., bool]) -> Callable[..., bool]:
+def deleting(delete_many: Callable[..., bool]) -> Callable[..., bool]:
     """Let only the deletion of expired entries fail silently, and not the project's `delete()`."""
-    delete_expired = _if_possible(delete_many)
+    delete_expired = if_possible(delete_many)
 
     @functools.wraps(delete_many)
     def delete(cache: DatabaseCache, keys: list[str]) -> bool:
         return (delete_expired if keys and _is_reading.get() else delete_many)(cache, keys)
 
     return delete
-
-
-_cache: Any = DatabaseCache
-_cache.get_many = _reading(_cache.get_many)
-_cache._base_delete_many = _deleting(_cache._base_delete_many)
-_cache._base_set = _if_possible(_cache._base_set)

@@ -1,0 +1,310 @@
+"""Every patch of Django, and every private name of Django that raftdjango uses, by feature.
+
+A feature's patches are made once the project needs it, and only if Django has all its names.
+Otherwise `checks/django_internals.py` says what is lost. So no module that `django.setup()` imports
+may look up one of these names while it is being imported. docs/ref/django.md lists the patches, and
+tests/operator/test_django_internals.py holds the code and that page to this table.
+
+A name is written in one of two ways, both without the leading `django.`:
+
+* `module:Class.name` or `module:name` is an attribute of a class or of a module.
+* `module#name` is an attribute that this module sets on single objects.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from importlib.util import find_spec
+from pkgutil import resolve_name
+from types import CodeType
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+from django.conf import global_settings, settings
+from django.core.signals import setting_changed
+from django.dispatch import receiver
+from django.utils.module_loading import import_string
+
+from raftdjango.conf import replicated_aliases
+from raftdjango.middleware import RetryMiddleware
+from raftdjango.patches import callers, database_cache, requests, shards
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+NEWEST_TESTED = (6, 1)
+"""The newest series of Django with which the tests have run."""
+
+
+@dataclass(frozen=True, eq=False)
+class Feature:
+    """Something that raftdjango can do only through Django's internals."""
+
+    title: str
+    """It completes the sentence "raftdjango cannot ..."."""
+    uses: tuple[str, ...] = ()
+    """The names that it reads, sets, calls or overrides."""
+    patches: Mapping[str, Callable[[Any], Any]] = field(default_factory=dict)
+    """The functions that it replaces for the whole process, each with what wraps it."""
+    wraps_on_objects: tuple[str, ...] = ()
+    """The methods that its own code replaces on single objects."""
+    when: Callable[[], bool] = lambda: True
+    """Whether a project with a replicated database needs it."""
+    guards_data: bool = False
+    """Whether the project could read or store wrong data without it."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """All that Django must have."""
+        return (*self.uses, *self.patches, *self.wraps_on_objects)
+
+    def is_needed(self) -> bool:
+        """Return whether the project needs it with its present settings."""
+        return bool(replicated_aliases()) and self.when()
+
+    def missing(self) -> list[str]:
+        """Return the names that this Django lacks."""
+        return [name for name in self.names if not _exists(name)]
+
+
+def _installed(*names: str) -> Callable[[], bool]:
+    return lambda: all(map(apps.is_installed, names))
+
+
+def _has_sessions() -> bool:
+    is_default = settings.SESSION_ENGINE == global_settings.SESSION_ENGINE
+    return apps.is_installed("django.contrib.sessions") or not is_default
+
+
+def _retries_requests() -> bool:
+    for name in settings.MIDDLEWARE or ():
+        with suppress(Exception):  # It is a function, or Django will report it.
+            if issubclass(import_string(name), RetryMiddleware):
+                return True
+    return False
+
+
+def _of(owner: str, *names: str) -> tuple[str, ...]:
+    return tuple(owner + name for name in names)
+
+
+FEATURES = (
+    # -- the backend ----------------------------------------------------------------------------
+    Feature(
+        "replicate transactions",
+        uses=(
+            *_of(
+                "db.backends.base.base:BaseDatabaseWrapper.",
+                *("_close", "_commit", "_prepare_cursor", "_rollback", "_set_autocommit"),
+                "close_if_health_check_failed",
+            ),
+            *_of("db.backends.base.base#", "atomic_blocks", "commit_on_exit", "needs_rollback"),
+            *_of("db.backends.sqlite3.base#", "init_commands", "transaction_mode"),
+            "db.backends.utils:debug_transaction",
+        ),
+        guards_data=True,
+    ),
+    Feature(
+        "apply writes whose schema calls Django's SQL functions",
+        uses=("db.backends.sqlite3.base:register_functions",),
+        guards_data=True,
+    ),
+    Feature(
+        "keep automatic keys and `Now()` the same when a transaction is replayed",
+        uses=(
+            *_of("db.models.sql.compiler:SQLInsertCompiler.", "assemble_as_sql", "pre_save_val"),
+            "db.models.expressions:DatabaseDefault",
+        ),
+        guards_data=True,
+    ),
+    Feature(
+        "give a queryset a consistency level",
+        uses=(
+            *_of(
+                "db.models.query:QuerySet.", "_chain", "_clone", "_combinator_query", "_fetch_all"
+            ),
+            "db.models.query#_result_cache",
+        ),
+        guards_data=True,
+    ),
+    # -- migrations -----------------------------------------------------------------------------
+    Feature(
+        "rebuild a table in one transaction while the site writes to it",
+        uses=_of(
+            "db.backends.sqlite3.schema:DatabaseSchemaEditor.",
+            *("_alter_many_to_many", "_remake_table"),
+        ),
+        guards_data=True,
+    ),
+    Feature(
+        "commit a migration together with its record",
+        uses=("core.management.commands.migrate:Command.migration_progress_callback",),
+        wraps_on_objects=_of("db.migrations.migration:Migration.", "apply", "unapply"),
+        guards_data=True,
+    ),
+    Feature(
+        "start the raftnode if an app's `ready()` fails to use the database",
+        wraps_on_objects=("apps.config:AppConfig.ready",),
+    ),
+    # -- requests -------------------------------------------------------------------------------
+    Feature(
+        "run a view again with its request as it was",
+        uses=(
+            *_of("http.request#", "_body", "_files", "_post", "_read_started", "_stream"),
+            *_of("http.request#", "_upload_handlers", "_mutable"),
+            "contrib.messages.middleware#_messages",
+            "db.models.base:ModelState",
+            *("utils.functional:empty", "utils.functional#_wrapped"),
+        ),
+        wraps_on_objects=("http.request:HttpRequest._load_post_and_files",),
+        when=_retries_requests,
+        guards_data=True,
+    ),
+    Feature(
+        "pass large messages between raftnodes",
+        uses=("http.request#_body",),
+    ),
+    Feature(
+        "answer 503 if the cluster cannot save a session",
+        patches={
+            "contrib.sessions.middleware:SessionMiddleware.process_response": (
+                requests.saving_sessions
+            )
+        },
+        when=_has_sessions,
+    ),
+    # Django reads `ATOMIC_REQUESTS` anew for each request, and tests set it without a signal.
+    Feature(
+        "let GET, HEAD and OPTIONS under `ATOMIC_REQUESTS` read without the write lock",
+        uses=("db.transaction#_non_atomic_requests",),
+        patches={"core.handlers.base:BaseHandler.make_view_atomic": requests.reading_side_by_side},
+    ),
+    Feature(
+        "read through a `DatabaseCache` while the cluster takes no writes",
+        uses=("core.cache.backends.db#cache_model_class",),
+        patches={
+            "core.cache.backends.db:DatabaseCache.get_many": database_cache.reading,
+            "core.cache.backends.db:DatabaseCache._base_delete_many": database_cache.deleting,
+            "core.cache.backends.db:DatabaseCache._base_set": database_cache.if_possible,
+        },
+        when=database_cache.is_replicated,
+    ),
+    # -- the admin ------------------------------------------------------------------------------
+    Feature(
+        "name the view or command behind a slow write",
+        uses=("urls.resolvers#_func_path",),
+        patches={
+            "core.handlers.base:BaseHandler.get_response": callers.in_request,
+            "core.handlers.base:BaseHandler.get_response_async": callers.in_async_request,
+            "core.management.base:BaseCommand.execute": callers.in_command,
+        },
+    ),
+    Feature(
+        "serve the admin's cluster page without a majority",
+        uses=("contrib.messages.middleware#_messages",),
+        patches={
+            "core.handlers.base:BaseHandler.get_response": requests.reading_locally,
+            "core.handlers.base:BaseHandler.get_response_async": requests.reading_locally,
+        },
+        when=_installed("django.contrib.admin"),
+    ),
+    # -- shards ---------------------------------------------------------------------------------
+    Feature(
+        "follow relations and natural keys between a shard and another database",
+        patches={
+            "db.models.manager:BaseManager.db_manager": shards.db_manager,
+            "db.models.sql.compiler:select_related_descend": shards.select_related_descend,
+        },
+        when=_installed("raftdjango.shards"),
+        guards_data=True,
+    ),
+    Feature(
+        "keep one table of content types for all shards",
+        patches={
+            "contrib.contenttypes.models:ContentType.get_object_for_this_type": (
+                shards.get_object_for_this_type
+            ),
+            "contrib.contenttypes.management:RenameContentType.database_forwards": (
+                shards.rename_content_type
+            ),
+            "contrib.contenttypes.management:RenameContentType.database_backwards": (
+                shards.rename_content_type
+            ),
+        },
+        when=_installed("raftdjango.shards", "django.contrib.contenttypes"),
+        guards_data=True,
+    ),
+    Feature(
+        "refuse the objects and keys of another shard in filters and fixtures",
+        uses=(
+            *_of("db.models.fields.related_lookups:", "RelatedExact", "RelatedIn"),
+            "core.management.commands.loaddata:Command.save_obj",
+        ),
+        when=_installed("raftdjango.shards"),
+        guards_data=True,
+    ),
+    Feature(
+        "check the admin's options for joins between a shard and another database",
+        uses=("contrib.admin.sites:all_sites", "contrib.admin.sites#_registry"),
+        when=_installed("raftdjango.shards", "django.contrib.admin"),
+    ),
+    # -- the project's tests --------------------------------------------------------------------
+    Feature(
+        "run the project's tests without a raftnode",
+        uses=(
+            *_of(
+                "db.backends.base.creation:BaseDatabaseCreation.",
+                *("_clone_test_db", "_create_test_db", "_destroy_test_db", "_get_test_db_name"),
+                "_get_database_display_str",
+            ),
+            "db.transaction#_from_testcase",
+        ),
+    ),
+)
+
+patched: set[Feature] = set()
+"""The features whose patches are made. These stay, since other code may have wrapped them since."""
+
+
+def patch_django() -> None:
+    """Make the patches that the project needs and does not have yet."""
+    for feature in FEATURES:
+        is_due = feature.patches and feature not in patched and feature.is_needed()
+        if is_due and not feature.missing():
+            patched.add(feature)
+            for name, wrap in feature.patches.items():
+                owner, attribute = _locate(name)
+                setattr(owner, attribute, wrap(getattr(owner, attribute)))
+
+
+@receiver(setting_changed)
+def _follow_settings(*, setting: str, **kwargs: Any) -> None:
+    if setting in {"CACHES", "DATABASES", "DATABASE_ROUTERS", "INSTALLED_APPS", "SESSION_ENGINE"}:
+        patch_django()
+
+
+def _locate(name: str) -> tuple[Any, str]:
+    """Return the class or module that has a name, and the name's last part."""
+    module, _, path = name.partition(":")
+    owner, _, attribute = path.rpartition(".")
+    return resolve_name(f"django.{module}:{owner}"), attribute
+
+
+def _exists(name: str) -> bool:
+    module, _, attribute = name.partition("#")
+    try:
+        return attribute in _names_in(module) if attribute else hasattr(*_locate(name))
+    except (AttributeError, ImportError):
+        return False
+
+
+@cache
+def _names_in(module: str) -> frozenset[str]:
+    """Return the names in a module's code. Its loader has that as it was before anyone's patches."""
+    spec: Any = find_spec(f"django.{module}")
+    codes = [spec.loader.get_code(spec.name)]
+    for code in codes:
+        codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
+    return frozenset(name for code in codes for name in code.co_names)

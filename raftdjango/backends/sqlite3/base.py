@@ -30,7 +30,6 @@ from raftdjango.backends.sqlite3.features import DatabaseFeatures
 from raftdjango.backends.sqlite3.iterator import (
     ChunkedCursor,
     ChunkPool,
-    HoldingCursor,
     ReadOnlyConnection,
     SpillingCursor,
 )
@@ -42,7 +41,7 @@ from raftdjango.backends.sqlite3.replication import (
     may_keep_file_open,
     replicate,
 )
-from raftdjango.backends.sqlite3.reuse import Reusable, idle_connections
+from raftdjango.backends.sqlite3.reuse import HoldingCursor, Reusable, idle_connections
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
 from raftdjango.conf import database_folder_problem
 from raftdjango.sql.classify import Kind, classify

@@ -20,8 +20,8 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
 from raftdjango.backends.sqlite3.capture.guard import Guard
 from raftdjango.backends.sqlite3.connection import LockedConnection
-from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 from raftdjango.backends.sqlite3.history import ResultDigest
+from raftdjango.backends.sqlite3.reuse import HoldingCursor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -102,12 +102,6 @@ class ChunkedCursor(SQLiteCursorWrapper):
         if pool is not None:
             pool.in_use.discard(self)
             pool.give_back(self.connection)
-
-
-class HoldingCursor(ReplicatedCursor):
-    """A cursor whose `connection` can be set, to the request's `Loan`: see `reuse.py`."""
-
-    connection: Any = None
 
 
 class SpillingCursor(HoldingCursor):

@@ -19,6 +19,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3 import forking
+from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.database_file import DatabaseFile
@@ -55,6 +56,12 @@ class Loan:
 
     def __exit__(self, *error: object) -> Any:
         return self.__getattribute__("__exit__")(*error)
+
+
+class HoldingCursor(ReplicatedCursor):
+    """A cursor whose `connection` can be set, so that it holds the loan and gives only that out."""
+
+    connection: Any = None
 
 
 class Reusable:

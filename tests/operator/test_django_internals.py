@@ -43,7 +43,7 @@ SETS_BY_VARIABLE = {
     "middleware/retry.py": "a record of our own on a request",
     "patches/table.py": "the patches",
 }
-"""What the files that call `setattr()` set with it."""
+"""What the files that call `setattr()` on other objects than `self` set with it."""
 
 
 def last_part(name: str) -> str:
@@ -171,7 +171,7 @@ def test_each_way_to_use_a_private_name_is_noticed(code: str, names: set[str]) -
 def test_only_the_table_assigns_to_djangos_modules_and_classes() -> None:
     assert list(patches_in(ast.parse("from django import db\ndb.a.b = 1"))) == ["db.a.b"]
     assert not [(file, name) for file, tree in sources().items() for name in patches_in(tree)]
-    calling = {file for file in sources() if re.search(r"\bsetattr\(", text_of(file))}
+    calling = {file for file in sources() if re.search(r"\bsetattr\((?!self,)", text_of(file))}
     assert calling == set(SETS_BY_VARIABLE)
 
 

@@ -12,6 +12,7 @@ import pickle
 import sqlite3
 import tempfile
 from collections import deque
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -19,8 +20,8 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
 from raftdjango.backends.sqlite3.capture.guard import Guard
 from raftdjango.backends.sqlite3.connection import LockedConnection
-from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 from raftdjango.backends.sqlite3.history import ResultDigest
+from raftdjango.backends.sqlite3.reuse import HoldingCursor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -103,9 +104,8 @@ class ChunkedCursor(SQLiteCursorWrapper):
             pool.give_back(self.connection)
 
 
-class SpillingCursor(ReplicatedCursor):
-    """Reads a result on the transaction's connection, and buffers a large one in a
-    temporary file."""
+class SpillingCursor(HoldingCursor):
+    """Reads a result on the transaction's connection, and buffers a large one in a file."""
 
     _result: ResultDigest | None = None
     _spilled: Iterator[tuple[Any, ...]] | None = None
@@ -147,23 +147,11 @@ class SpillingCursor(ReplicatedCursor):
     def fetchmany(self, size: int | None = None) -> list[Any]:
         if self._spilled is None:
             return super().fetchmany(size)
-        rows = []
-        for _ in range(self.arraysize if size is None else size):
-            row = next(self._spilled, None)
-            if row is None:
-                break
-            rows.append(self.apply_row_factory(row))
-        return rows
+        rows = islice(self._spilled, max(0, self.arraysize if size is None else size))
+        return list(map(self.apply_row_factory, rows))
 
     def fetchall(self) -> list[Any]:
-        return (
-            super().fetchall()
-            if self._spilled is None
-            else list(map(self.apply_row_factory, self._spilled))
-        )
-
-    def __iter__(self) -> Self:
-        return self
+        return super().fetchall() if self._spilled is None else list(self)
 
 
 def _unpickled(file: Any) -> Iterator[tuple[Any, ...]]:

@@ -8,9 +8,7 @@ import time
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
-from django.db.backends.sqlite3._functions import (  # type: ignore[import-untyped]
-    register as register_django_functions,
-)
+from django.db.backends.sqlite3 import base as django_sqlite3
 
 from raftdjango.applier.regexp import regexp
 from raftdjango.files.modes import create_private
@@ -56,7 +54,7 @@ def open_database(
         cached_statements=STATEMENTS_CACHED,
     )
     # CHECK constraints, generated columns and expression indexes may call Django's functions.
-    register_django_functions(connection)
+    django_sqlite3.register_functions(connection)  # type: ignore[attr-defined]
     connection.create_function("regexp", 2, regexp, deterministic=True)
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA legacy_alter_table = OFF")

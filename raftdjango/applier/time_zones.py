@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfoNotFoundError
 
-from django.db.backends.sqlite3._functions import register  # type: ignore[import-untyped]
+from django.db.backends.sqlite3 import base as django_sqlite3
 
 from raftdjango.system_tables.errors import EnvironmentFault
 
@@ -32,7 +32,7 @@ class TimeZoneErrors:
                     name, count, _recording_errors(function, self._errors), **options
                 )
 
-        register(
+        django_sqlite3.register_functions(  # type: ignore[attr-defined]
             SimpleNamespace(
                 create_function=create, create_aggregate=lambda *_: None, execute=connection.execute
             )

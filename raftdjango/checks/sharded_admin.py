@@ -19,8 +19,7 @@ def check_sharded_admin(**kwargs: Any) -> list[CheckMessage]:
     """Name the options whose queries would fail (W027)."""
     if not (all_shards() and apps.is_installed("django.contrib.admin")):
         return []
-    from django.contrib.admin import RelatedOnlyFieldListFilter
-    from django.contrib.admin.sites import all_sites
+    from django.contrib.admin import RelatedOnlyFieldListFilter, sites
 
     return [
         Warning(
@@ -30,8 +29,8 @@ def check_sharded_admin(**kwargs: Any) -> list[CheckMessage]:
             obj=type(admin),
             id="raftdjango.W027",
         )
-        for site in all_sites
-        for model, admin in site._registry.items()
+        for site in getattr(sites, "all_sites", ())
+        for model, admin in getattr(site, "_registry", {}).items()
         for option, path, kind in _paths(admin)
         if _joins(
             model,

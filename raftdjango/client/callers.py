@@ -45,5 +45,5 @@ def _name_view(request: HttpRequest) -> str:
     method = request.method if request.method in METHODS else "OTHER"
     route = match.route  # A middleware that resolves by itself may give none.
     if route is None or "(" in route or "^" in route or "$" in route:
-        return f"view {method} {match._func_path}"
+        return f"view {method} {getattr(match, '_func_path', match.view_name)}"
     return f"view {method} /{route}"

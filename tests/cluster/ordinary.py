@@ -22,7 +22,7 @@ from django.urls import path
 from django.utils import timezone
 
 from raftdjango.consistency import linearizable
-from raftdjango.transaction import atomic_retry
+from raftdjango.transaction import atomic_retry, transaction_mode
 from tests.cluster.holding import *  # noqa: F403
 from tests.cluster.hot_clients import *  # noqa: F403
 from tests.cluster.project.models import Account, Item, Tag
@@ -194,7 +194,7 @@ def update_regardless(case: str, n: int) -> list[str]:
     """
     errors = []
     connection.close()
-    with transaction.atomic():
+    with transaction_mode("DEFERRED"), transaction.atomic():
         Item.objects.create(name=f"{case} round {n}")
         for place, item in enumerate(Item.objects.filter(name__startswith=f"{case}-")):
             time.sleep(0.196 + n * 0.002 if place in {5, 15} else 0.002)

@@ -26,7 +26,7 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.models import Outcome
 from raftdjango.wire.commit_token import CommitToken
 from tests.oracle import schema
-from tests.oracle.faults import Faults
+from tests.oracle.faults import STALL_S, Faults
 from tests.oracle.history import Record, Round
 from tests.oracle.mistakes import MISTAKES
 from tests.oracle.program import Program
@@ -72,7 +72,8 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> N
         MISTAKES[round_.mistake]()
     connection.close()
     mode = None if round_.mode == "mixed" else round_.mode
-    connection.settings_dict["OPTIONS"]["transaction_mode"] = mode
+    timeout_s = STALL_S - 0.05 if round_.faults == "lock" else 5
+    connection.settings_dict["OPTIONS"].update(transaction_mode=mode, timeout=timeout_s)
     file = f"file:{connection.settings_dict['NAME']}?mode=ro"
     with (
         override_settings(RAFTDJANGO=settings.RAFTDJANGO | SETTINGS[round_.faults]),

@@ -22,7 +22,7 @@ import raftdjango
 PRODUCT = str(Path(raftdjango.__file__).parent)
 WEIGHTS = {"yield": 50, "unlock": 40, "stall": 1, "die": 1}
 STALL_S = 0.25
-"""This is longer than `LOCK_YIELD_MS`, so that the watchdog itself takes the lock."""
+"""This is longer than a holder may be idle, so that the watchdog itself takes the lock."""
 
 
 class Faults:

@@ -1,4 +1,4 @@
-"""Tells from the first words of a statement what kind of statement it is.
+"""Tells from the first words of a statement what kind it is, and what it names.
 
 A wrong answer can cause a confusing error but never an unreplicated write, because the connection's
 authorizer (the guard) refuses any write that is not being captured.
@@ -6,11 +6,13 @@ authorizer (the guard) refuses any write that is not being captured.
 
 from __future__ import annotations
 
+import re
 from enum import Enum
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.sql.tokenizer import NO_TOKEN, tokenize
+from raftdjango.sql.quoting import unquote
+from raftdjango.sql.tokenizer import NO_TOKEN, QUOTED_NAME_PATTERN, tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -70,38 +72,48 @@ _KINDS_BY_VERB = {
 }
 _VERBS_AFTER_WITH = frozenset({"SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"})
 _BEGIN_MODES = frozenset({"DEFERRED", "IMMEDIATE", "EXCLUSIVE"})
+_TARGET = re.compile(rf"(?:INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})")
+
+
+class Parsed(NamedTuple):
+    """What the beginning of a statement says."""
+
+    kind: Kind
+    verb: str
+    """The first word in upper case, or the verb that follows a WITH clause."""
+    table: str = ""
+    """The table of a write, if that begins as Django's do."""
+    name: str = ""
+    """The savepoint that it names in lower case, or the mode that a BEGIN names in upper case."""
 
 
 @lru_cache(maxsize=2048)
-def classify(sql: str) -> Kind:
-    """Return the kind of `sql`. An unknown verb counts as a read, which cannot do harm."""
+def parse(sql: str) -> Parsed:
+    """Read the beginning of `sql`. An unknown verb counts as a read, which cannot do harm."""
     tokens = tokenize(sql)
     verb = _verb(tokens)
     if verb == "WITH":
-        return _KINDS_BY_VERB[_verb_after_with(tokens)]
-    if verb == "ROLLBACK" and any(token.symbol == "TO" for token in tokens):
-        return Kind.ROLLBACK_TO
+        verb = _verb_after_with(tokens)
+        return Parsed(_KINDS_BY_VERB[verb], verb)
     kind = _KINDS_BY_VERB.get(verb, Kind.READ)
-    if kind is Kind.WRITE and _writes_sqlite_sequence(tokens):
-        return Kind.SEQUENCE
-    return kind
+    if kind is Kind.WRITE:
+        kind = Kind.SEQUENCE if _writes_sqlite_sequence(tokens) else kind
+        target = _TARGET.match(sql)
+        return Parsed(kind, verb, table=unquote(target[1]) if target else "")
+    if verb == "BEGIN":
+        mode = next(tokens, NO_TOKEN).symbol
+        return Parsed(kind, verb, name=mode if mode in _BEGIN_MODES else "")
+    if verb == "ROLLBACK" and any(token.symbol == "TO" for token in tokens):
+        kind = Kind.ROLLBACK_TO
+    if kind in SAVEPOINTS:
+        rest = [token for token in tokens if token.symbol != ";"]
+        return Parsed(kind, verb, name=rest[-1].unquoted.lower() if rest else "")
+    return Parsed(kind, verb)
 
 
-@lru_cache(maxsize=16)
-def begin_mode(sql: str) -> str | None:
-    """Return the mode that a BEGIN names, "" if it names none, or None for another statement."""
-    tokens = tokenize(sql)
-    if _verb(tokens) != "BEGIN":
-        return None
-    mode = next(tokens, NO_TOKEN).symbol
-    return mode if mode in _BEGIN_MODES else ""
-
-
-@lru_cache(maxsize=16)
-def savepoint_name(sql: str) -> str:
-    """Return the savepoint that a SAVEPOINT, RELEASE or ROLLBACK TO names, in lower case."""
-    tokens = [token for token in tokenize(sql) if token.symbol != ";"]
-    return tokens[-1].unquoted.lower() if len(tokens) > 1 else ""
+def classify(sql: str) -> Kind:
+    """Return the kind of `sql`."""
+    return parse(sql).kind
 
 
 def _verb(tokens: Iterator[Token]) -> str:

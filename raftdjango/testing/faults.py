@@ -17,7 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.testing.injection import Fault, Injection, switch_off, switch_on
-from raftdjango.testing.testcase import TransactionUnderTest, in_test_case
+from raftdjango.testing.testcase import in_test_case
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -101,6 +101,4 @@ def _check_test_database(using: str) -> None:
 def _settle(using: str) -> None:
     """Commit the block that `delete()` has opened in a `TestCase`, on its own side of the fault."""
     if in_test_case(connections[using]):
-        transaction = replication_of(connections[using]).transaction
-        assert isinstance(transaction, TransactionUnderTest)
-        transaction.settle()
+        replication_of(connections[using]).transaction.committer.settle()

@@ -20,7 +20,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier import LogEntry
-from raftdjango.backends.sqlite3 import transaction
+from raftdjango.backends.sqlite3 import committer
 from raftdjango.backends.sqlite3.fresh_reads import Freshness
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.replication import replication_of
@@ -30,7 +30,7 @@ from raftdjango.client import Outcome
 from raftdjango.client.own_writes import note_commit
 from raftdjango.entries import Statement, WriteSet, decode_command, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
-from raftdjango.sql.classify import WRITES, Kind, savepoint_name
+from raftdjango.sql.classify import WRITES, Kind
 from raftdjango.system_tables.events import read_subscriptions
 from raftdjango.testing import injection
 from raftdjango.testing.applier import NestedApplier, expected_digest
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.client.consistency_levels import Level
-    from raftdjango.entries import ChangeWhere
+    from raftdjango.entries import Wanted
 
 SAVEPOINT = "raftdjango_nested"
 FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
@@ -55,8 +55,8 @@ def in_test_case(wrapper: BaseDatabaseWrapper) -> bool:
     return bool(blocks) and getattr(blocks[0], "_from_testcase", False)
 
 
-class TransactionUnderTest(transaction.Transaction):
-    """The transactions of a connection to a test database."""
+class CommitterUnderTest(committer.Committer):
+    """Commits the writes of a connection to a test database."""
 
     _owner: Any = None
     """The `atomic(savepoint=False)` block for which this class has opened a savepoint."""
@@ -100,7 +100,7 @@ class TransactionUnderTest(transaction.Transaction):
     def start_writing(self) -> None:
         """Take SQLite's own write lock, without the cluster's."""
         if self.local.state is not LocalState.WRITING:
-            self._replay(writes=True)
+            self.executor.replay(writes=True)
 
     # -- which savepoint stands for the transaction ---------------------------------------------
 
@@ -117,11 +117,12 @@ class TransactionUnderTest(transaction.Transaction):
         """Return the savepoint that stands for the project's transaction, if one is open."""
         ids = self.django.wrapper.savepoint_ids[: max(0, self._test_case_blocks() - 1)]
         of_test_case = {str(name).lower() for name in ids}
-        savepoints = self.progress.history.savepoints
+        savepoints = self.executor.progress.history.savepoints
         return next((name for name in savepoints if name not in of_test_case), None)
 
-    def _in_autocommit(self) -> bool:
-        return super()._in_autocommit() or (
+    @property
+    def in_autocommit(self) -> bool:
+        return super().in_autocommit or (
             self._in_test_case
             and len(self.django.wrapper.atomic_blocks) == self._test_case_blocks()
             and self._outermost() is None
@@ -130,37 +131,27 @@ class TransactionUnderTest(transaction.Transaction):
     def _savepoint(self, kind: Kind, name: str) -> None:
         if self.local.connection.in_transaction:  # Otherwise SQLite has undone everything.
             self.local.connection.execute(f'{kind.value} "{name}"')
-            self._note_savepoint(kind, name)
+            self.executor.note_savepoint(kind, name)
 
     # -- execute --------------------------------------------------------------------------------
 
-    def _check_and_execute(self, statement: UserStatement) -> None:
-        self.settle(statement.kind)
-        super()._check_and_execute(statement)
-
-    def _execute_in_transaction(self, statement: UserStatement) -> None:
+    def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
+        """In a `TestCase`, take no lock, and commit at the release of the outermost savepoint."""
         if not self._in_test_case:
-            super()._execute_in_transaction(statement)
+            super().execute(statement, for_update)
             return
         self.lock.end()  # In the mode IMMEDIATE the test case's BEGIN has taken it.
-        self._perform(statement)
-        if self.local.state is LocalState.READING:
-            self._remember(statement)
-
-    def _perform(self, statement: UserStatement) -> None:
-        if not self._in_test_case:
-            super()._perform(statement)
-        elif statement.is_of_rows and self._keeps_rows:
+        if statement.is_of_rows and self._keeps_rows:
             self._keep(statement)
-        else:
-            if statement.kind in WRITES:
-                self._prepare_capture()
-            elif statement.kind is Kind.RELEASE:
-                name = savepoint_name(statement.sql)
-                if name == self._outermost():
-                    # If this fails, the savepoint stays open, and Django rolls back to it.
-                    self._commit_savepoint(name)
-            super()._perform(statement)
+            return
+        if statement.kind in WRITES:
+            self._prepare_capture()
+        elif statement.kind is Kind.RELEASE and statement.parsed.name == self._outermost():
+            # If this fails, the savepoint stays open, and Django rolls back to it.
+            self._commit_savepoint(statement.parsed.name)
+        self.executor.perform(statement)
+        if self.local.state is LocalState.READING:
+            self.executor.remember(statement)
 
     def _prepare_capture(self) -> None:
         self.start_writing()
@@ -180,26 +171,28 @@ class TransactionUnderTest(transaction.Transaction):
             local.capture.clear()  # A later clearing would be undone by a commit that fails.
         self._has_kept_rows = True
 
-    def _write_in_autocommit(self, statement: UserStatement) -> None:
+    def write_alone(self, statement: UserStatement) -> bool:
+        """In a `TestCase`, commit every write here, since no other transaction can be opened."""
         if not self._in_test_case:
-            super()._write_in_autocommit(statement)
-        elif statement.is_of_rows and self._keeps_rows:
+            return super().write_alone(statement)
+        if statement.is_of_rows and self._keeps_rows:
             self._keep(statement)
             self._commit_kept_rows()
-        elif self._keeps_rows or not self.blind.send(statement, self._schema_version):
+        elif self._keeps_rows or not super().write_alone(statement):
             self._commit_single(statement)
+        return True
 
-    def _schema_version(self) -> int:
+    def schema_version(self) -> int:
         if not self._in_test_case:
-            return super()._schema_version()
+            return super().schema_version()
         self.start_writing()
         return self.local.snapshot().schema_version
 
-    def _renew(self, wait: Callable[[], object]) -> None:
+    def renew(self, wait: Callable[[], object]) -> None:
         if self._in_test_case:
             wait()  # The test's own transaction has the latest snapshot.
         else:
-            super()._renew(wait)
+            super().renew(wait)
 
     # -- commit ---------------------------------------------------------------------------------
 
@@ -223,7 +216,7 @@ class TransactionUnderTest(transaction.Transaction):
 
     def _commit_single(self, statement: UserStatement) -> None:
         """Commit a statement as a transaction of its own, again after each injected conflict."""
-        for _ in range(transaction.ATTEMPTS_MAX - 1):
+        for _ in range(committer.ATTEMPTS_MAX - 1):
             try:
                 failure = self._try_single(statement)
                 break
@@ -241,7 +234,7 @@ class TransactionUnderTest(transaction.Transaction):
         self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
         try:
             try:
-                execute_write(self.local, statement)
+                execute_write(self.local, statement, self.executor.planner)
             except IntegrityError as error:
                 failure = error  # `OR FAIL` and `executemany()` keep the rows before the error.
             self._commit_savepoint(SAVEPOINT)
@@ -256,10 +249,10 @@ class TransactionUnderTest(transaction.Transaction):
         self._has_kept_rows = False
         if self._keeps_rows:
             note_commit()
-            index = self.progress.history.snapshot.index
+            index = self.executor.progress.history.snapshot.index
             self.proposer.note_write_set(index, monotonic(), is_applied=True)
         # A fault was injected after the transaction began, and this commit has to meet it.
-        elif conflict := self._propose(WriteSet(self.local.snapshot().schema_version, ())):
+        elif conflict := self.propose(WriteSet(self.local.snapshot().schema_version, ())):
             raise conflict
 
     def _commit_savepoint(self, name: str) -> None:
@@ -271,15 +264,15 @@ class TransactionUnderTest(transaction.Transaction):
         if local.state is not LocalState.WRITING or not local.capture.length():
             return
         # Earlier entries were applied inside the test's transaction, which moved its snapshot on.
-        self.progress.history.snapshot = local.snapshot()
-        write_set = self._collect(local.capture.read_journal())
+        self.executor.progress.history.snapshot = local.snapshot()
+        write_set = self.collect(local.capture.read_journal())
         self._savepoint(Kind.ROLLBACK_TO, name)
         if write_set is None:
             return
         if Statement in map(type, write_set.operations):
             local.capture.drop_triggers()
         try:
-            if conflict := self._propose(write_set):
+            if conflict := self.propose(write_set):
                 raise conflict
         except CommitUncertain:
             # An injected fault may have applied the write. It must outlast Django's rollback.
@@ -287,37 +280,29 @@ class TransactionUnderTest(transaction.Transaction):
             self._savepoint(Kind.SAVEPOINT, name)
             raise
 
-    def _collect(
-        self, journal: Journal, large_delete: ChangeWhere | None = None
-    ) -> WriteSet | None:
+    def collect(self, journal: Journal) -> WriteSet | None:
         """With `TEST["VERIFY"]`, add a digest of the written tables, which the applier compares."""
-        write_set = super()._collect(journal, large_delete)
-        if write_set is None or large_delete is not None or not self._verifies:
+        write_set = super().collect(journal)
+        if write_set is None or not self._verifies:
             return write_set
         with self.local.connection.plain():
             digest = expected_digest(self.local.connection, write_set)
         return replace(write_set, expected_digest=digest)
 
-    def _conflict_of(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
+    def conflict_of(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
         """Let an injected conflict reach the project's code, although a replay would succeed."""
         if not isinstance(outcome, injection.InjectedOutcome):
-            return super()._conflict_of(outcome, write_set)
+            return super().conflict_of(outcome, write_set)
         try:
             raise_verdict(outcome)
         except TransactionConflict as conflict:
-            if self.progress.autocommit_statement is None:
+            if self.executor.progress.autocommit_statement is None:
                 raise
             return conflict
         return None
 
-    def roll_back(self) -> None:
-        """End the transaction, together with any block that waits for `settle`."""
-        super().roll_back()
-        self._owner, self._has_kept_rows, self._has_subscriptions = None, False, None
-
-    def forget(self, *, in_child: bool = False) -> None:
-        """Drop the transaction of a closed connection, and any block that waits for `settle`."""
-        super().forget(in_child=in_child)
+    def forget(self) -> None:
+        """Also drop any block that waits for `settle`."""
         self._owner, self._has_kept_rows, self._has_subscriptions = None, False, None
 
     # -- apply ----------------------------------------------------------------------------------
@@ -369,9 +354,7 @@ class FreshnessUnderTest(Freshness):
 
     def before_reading_changes(self) -> None:
         """Commit a block that has ended, as the next statement would."""
-        found = replication_of(self._django.wrapper).transaction
-        if isinstance(found, TransactionUnderTest):
-            found.settle()
+        replication_of(self._django.wrapper).transaction.committer.settle()
 
     def _note_index(self, index: int) -> None:
         if not in_test_case(self._django.wrapper):

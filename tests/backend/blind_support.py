@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection
 
-from raftdjango.backends.sqlite3 import autocommit
+from raftdjango.backends.sqlite3.committer import Committer
+from raftdjango.backends.sqlite3.planner import Planner
 from raftdjango.backends.sqlite3.proposer import Proposer
-from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.entries import WriteSet
 from tests.backend.helpers import elsewhere
 
@@ -57,7 +57,7 @@ def _noting(monkeypatch: pytest.MonkeyPatch, note: Callable[[WriteSet], Any]) ->
 def never_blind() -> Iterator[None]:
     """Have every write executed locally and captured."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(autocommit.BlindWriter, "_target_table", lambda *_: None)
+        patch.setattr(Planner, "_target_table", lambda *_: None)
         yield
 
 
@@ -74,13 +74,13 @@ def stored(table: str, key: Any) -> list[Any]:
 
 def overtake(work: Callable[[], Any]) -> None:
     """Have the next transaction lose its locks unawares just before its proposal, and another thread work then."""
-    original = Transaction._propose
+    original = Committer.propose
 
-    def propose(transaction: Transaction, write_set: WriteSet) -> Any:
+    def propose(committer: Committer, write_set: WriteSet) -> Any:
         patch.undo()
-        transaction.proposer.client.unlock(transaction.lock.token)
+        committer.proposer.client.unlock(committer.lock.token)
         elsewhere(work)
-        return original(transaction, write_set)
+        return original(committer, write_set)
 
     patch = pytest.MonkeyPatch()
-    patch.setattr(Transaction, "_propose", propose)
+    patch.setattr(Committer, "propose", propose)

@@ -91,7 +91,7 @@ class TestConflicts(TransactionTestCase):
 
     def test_a_bounded_number_of_times(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("raftdjango.backends.sqlite3.transaction.ATTEMPTS_MAX", 3)
+            patch.setattr("raftdjango.backends.sqlite3.committer.ATTEMPTS_MAX", 3)
 
             def interfere(call: int) -> None:
                 elsewhere(lambda: Account.objects.filter(name="ada").update(balance=100 + call))

@@ -35,7 +35,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftdjango.applier import Gate
-from raftdjango.backends.sqlite3.large_deletes import DELETED_ROWS_MIN
+from raftdjango.backends.sqlite3.planner import DELETED_ROWS_MIN
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.node.raft.stuck.rejection import BY_OPERATOR
 from raftdjango.testing.cluster import InProcessCluster

@@ -58,7 +58,7 @@ def without_savepoint() -> None:
     with transaction.atomic(savepoint=False):
         Account.objects.filter(name="ada").update(balance=F("balance") + 1)
         Tag.objects.create(slug="in the same block")
-    connection.replication.transaction.settle()
+    connection.replication.transaction.committer.settle()
 
 
 def statement() -> None:

@@ -118,7 +118,7 @@ class TestNested(TestCase):
     def test_the_applier_is_not_captured(self) -> None:
         """Triggers that are in place already, as after a `TransactionTestCase`."""
         replication = connection.replication
-        replication.transaction.start_writing()
+        replication.transaction.committer.start_writing()
         replication.capture.install("backend_account")
         for balance in (1, 2):
             raw(f"UPDATE backend_account SET balance = {balance}")

@@ -28,17 +28,17 @@ def _small_pieces(monkeypatch):
 @pytest.fixture
 def after_first(monkeypatch):
     """Has something happen after the first command of a kind."""
-    original = large_inserts._propose
+    original = Proposer.propose_aside
 
     def arrange(kind, work):
-        def propose(client, body, timeout_s):
-            verdict = original(client, body, timeout_s)
+        def propose(proposer, body, timeout_s, **options):
+            verdict = original(proposer, body, timeout_s, **options)
             if isinstance(body, kind):
-                monkeypatch.setattr(large_inserts, "_propose", original)
+                monkeypatch.setattr(Proposer, "propose_aside", original)
                 work()
             return verdict
 
-        monkeypatch.setattr(large_inserts, "_propose", propose)
+        monkeypatch.setattr(Proposer, "propose_aside", propose)
 
     return arrange
 
@@ -154,9 +154,9 @@ def test_doubt_about_the_write_set_reaches_the_caller(monkeypatch):
 
 
 def test_pieces_that_were_pruned_are_sent_again_with_the_same_keys(after_first, monkeypatch):
-    def lose_the_first(client, staged):
+    def lose_the_first(proposer, staged):
         monkeypatch.setattr(large_inserts, "stage", stage)
-        stage(client, staged[1:])
+        stage(proposer, staged[1:])
 
     stage = large_inserts.stage
     monkeypatch.setattr(large_inserts, "stage", lose_the_first)

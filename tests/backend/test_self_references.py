@@ -36,7 +36,7 @@ def drop() -> None:
 @pytest.fixture(autouse=True)
 def no_repetition(monkeypatch: pytest.MonkeyPatch) -> None:
     """No other connection writes, so that a conflict is one for ever."""
-    monkeypatch.setattr("raftdjango.backends.sqlite3.transaction.ATTEMPTS_MAX", 1)
+    monkeypatch.setattr("raftdjango.backends.sqlite3.committer.ATTEMPTS_MAX", 1)
 
 
 class TestSelfReference(TransactionTestCase):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.sql.classify import Kind, begin_mode, classify, savepoint_name
+from raftdjango.sql.classify import Kind, classify, parse
 
 
 @pytest.mark.parametrize(
@@ -36,10 +36,10 @@ def test_kinds(sql, kind):
 
 @pytest.mark.parametrize(
     ("sql", "mode"),
-    [("BEGIN", ""), ("BEGIN TRANSACTION", ""), ("begin immediate;", "IMMEDIATE"), ("END", None)],
+    [("BEGIN", ""), ("BEGIN TRANSACTION", ""), ("begin immediate;", "IMMEDIATE")],
 )
 def test_begun_mode(sql, mode):
-    assert begin_mode(sql) == mode
+    assert parse(sql).name == mode
 
 
 @pytest.mark.parametrize(
@@ -47,4 +47,20 @@ def test_begun_mode(sql, mode):
     ['SAVEPOINT "A"', "release a ;", "RELEASE SAVEPOINT [a] -- b", "ROLLBACK TO SAVEPOINT 'a'"],
 )
 def test_savepoint_name(sql):
-    assert savepoint_name(sql) == "a"
+    assert parse(sql).name == "a"
+
+
+@pytest.mark.parametrize(
+    ("sql", "verb", "table"),
+    [
+        ('INSERT INTO "a""b" ("c") VALUES (%s)', "INSERT", 'a"b'),
+        ('UPDATE "A" SET "c" = %s', "UPDATE", "A"),
+        ('DELETE FROM "a"', "DELETE", "a"),
+        ('INSERT OR IGNORE INTO "a" ("c") VALUES (%s)', "INSERT", ""),
+        ('/* traced */ delete from "a"', "DELETE", ""),
+        ('WITH b AS (SELECT 1) UPDATE "a" SET c = 1', "UPDATE", ""),
+        ("-- nightly\nvacuum;", "VACUUM", ""),
+    ],
+)
+def test_only_a_write_that_begins_as_djangos_do_names_its_table(sql, verb, table):
+    assert (parse(sql).verb, parse(sql).table) == (verb, table)

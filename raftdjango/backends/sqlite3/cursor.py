@@ -15,7 +15,7 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, StatementAnswer
 from raftdjango.backends.sqlite3.parameters import frozen, frozen_sets
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import Kind, classify
+from raftdjango.sql.classify import Kind, parse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -37,7 +37,7 @@ class UnexecutedResult(NamedTuple):
 class UserStatement:
     """One call of `execute()` or `executemany()`, by the project's code or by a replay."""
 
-    __slots__ = ("as_statement", "cursor", "has_waited", "kind", "many", "params", "sql")
+    __slots__ = ("as_statement", "cursor", "kind", "many", "params", "parsed", "sql")
 
     def __init__(
         self,
@@ -52,9 +52,8 @@ class UserStatement:
         self.sql = sql
         self.params = params
         self.many = many
-        self.kind = classify(sql)
-        self.has_waited = False
-        """Whether it has waited for locked rows. It waits only once, so it cannot starve."""
+        self.parsed = parse(sql)
+        self.kind = self.parsed.kind
         self.as_statement = as_statement
         """Whether it is replicated as its SQL, and not as the rows that it changes."""
 

@@ -9,20 +9,18 @@ then gives the keys as parameters: see `Keys.pin`.
 from __future__ import annotations
 
 import sqlite3
-from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import OperationalError
 
 from raftdjango.backends.sqlite3.history import HistoryStep
-from raftdjango.client import proposal_ids
-from raftdjango.entries import Command, Insert, KeyLease, VerdictKind, encode_command
+from raftdjango.entries import Insert, KeyLease, VerdictKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
-    from raftdjango.client import NodeClient
+    from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.entries import Operation
 
 RESERVE_S = 5.0
@@ -107,7 +105,7 @@ class Keys:
             self._max_own_key[table] = max(last, self._max_own_key.get(table, 0))
 
     def reserve_ignored(
-        self, client: NodeClient, token: bytes, operations: Sequence[Operation]
+        self, proposer: Proposer, token: bytes, operations: Sequence[Operation]
     ) -> None:
         """Before the commit, lease the keys that SQLite has spent on rows that it then ignored.
 
@@ -124,21 +122,18 @@ class Keys:
                     break
         if unseen:
             self._max_own_key = unseen
-            self.reserve(client, token)
+            self.reserve(proposer, token)
 
-    def reserve(self, client: NodeClient, token: bytes) -> bool:
+    def reserve(self, proposer: Proposer, token: bytes) -> bool:
         """Lease the used keys, under the write lock. Return whether all were granted."""
         used, self._max_own_key = self._max_own_key, {}
         has_all = True
         for table, last in used.items():
-            first, verdict = self._max_key_at_begin.get(table, 0) + 1, None
-            with suppress(OperationalError):
-                expires_at_ms = client.cluster_time_ms() + int(2000 * RESERVE_S)
-                lease = KeyLease(table, last + 1 - first)
-                command = Command(token + proposal_ids.next(), expires_at_ms, lease)
-                encoded = encode_command(command)
-                verdict = client.propose(command.proposal_id, encoded, timeout_s=RESERVE_S).verdict
-            if verdict is None:
+            first = self._max_key_at_begin.get(table, 0) + 1
+            lease = KeyLease(table, last + 1 - first)
+            try:
+                verdict = proposer.propose_aside(lease, RESERVE_S, token=token)
+            except OperationalError:
                 return False
             if verdict.kind is not VerdictKind.APPLIED or verdict.first_key > self._unreserved.get(
                 table, first

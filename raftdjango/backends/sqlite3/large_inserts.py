@@ -22,17 +22,7 @@ from django.db import DatabaseError
 from raftdjango.backends.sqlite3.blind.by_key import read_insert
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
-from raftdjango.entries import (
-    Command,
-    Insert,
-    InsertStaged,
-    Stage,
-    Unstage,
-    VerdictKind,
-    WriteSet,
-    encode_command,
-    pack_row,
-)
+from raftdjango.entries import Insert, InsertStaged, Stage, Unstage, VerdictKind, WriteSet, pack_row
 from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_LEVEL
 from raftdjango.entries.packed import gather
 from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
@@ -48,8 +38,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.history import HistoryStep
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
-    from raftdjango.client import NodeClient
-    from raftdjango.entries import Operation, Row, Verdict
+    from raftdjango.entries import Operation, Row
 
 PIECE_BYTES, PIECE_ROWS = 2 * 1024 * 1024, 10_000
 """A piece ends with the row that reaches this many bytes, or this many rows."""
@@ -112,10 +101,10 @@ def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequenc
     pieces: list[Piece] = []
     rest = gather(_split(cast("Sequence[Insert]", inserts), pieces), proposer.client.level())
     try:
-        stage(proposer.client, pieces)
+        stage(proposer, pieces)
         yield rest
     finally:
-        unstage(proposer.client, pieces)
+        unstage(proposer, pieces)
 
 
 def _split(inserts: Sequence[Insert], pieces: list[Piece]) -> Iterator[Operation]:
@@ -147,12 +136,12 @@ def _cut(rows: Iterable[Row], first: int) -> Iterator[Piece]:
         yield Piece(first, length, bytes(data))
 
 
-def stage(client: NodeClient, pieces: Sequence[Piece]) -> None:
+def stage(proposer: Proposer, pieces: Sequence[Piece]) -> None:
     """Have every node store the pieces. If this raises, the transaction has written nothing."""
     for number, piece in enumerate(pieces, 1):
         body = Stage(piece.first, unpack_rows(piece.data, STAGED_COLUMNS_MAX))
         try:
-            verdict = _propose(client, body, get_settings().commit_timeout_s)
+            verdict = proposer.propose_aside(body, get_settings().commit_timeout_s)
         except CommitUncertain as error:
             raise ClusterUnavailable(
                 f"Nothing was written: the cluster did not confirm piece {number} of {len(pieces)} of a "
@@ -162,15 +151,9 @@ def stage(client: NodeClient, pieces: Sequence[Piece]) -> None:
             raise TransactionConflict(verdict.message)
 
 
-def unstage(client: NodeClient, pieces: Sequence[Piece]) -> None:
+def unstage(proposer: Proposer, pieces: Sequence[Piece]) -> None:
     """Have the pieces deleted. Errors are ignored, so that none hides the commit's own outcome."""
     with suppress(DatabaseError):
         for at in range(0, len(pieces), UNSTAGED_AT_ONCE):
             count = sum(piece.length for piece in pieces[at : at + UNSTAGED_AT_ONCE])
-            _propose(client, Unstage(pieces[at].first, count), UNSTAGE_S)
-
-
-def _propose(client: NodeClient, body: Stage | Unstage, timeout_s: float) -> Verdict:
-    """Propose past `Proposer.propose`, so that a piece does not count as a write of the request."""
-    command = Command(proposal_ids.next(), client.cluster_time_ms() + int(timeout_s * 2000), body)
-    return client.propose(command.proposal_id, encode_command(command), timeout_s=timeout_s).verdict
+            proposer.propose_aside(Unstage(pieces[at].first, count), UNSTAGE_S)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.client import NodeClient, Outcome
-    from raftdjango.entries import Body
+    from raftdjango.entries import Body, Verdict
 
 LEVEL_WAIT_S, LEVEL_POLL_S = 3.0, 0.25
 """A new cluster learns within the first time which format level all its nodes support."""
@@ -89,6 +89,15 @@ class Proposer:
         if isinstance(body, WriteSet):
             self.note_write_set(outcome.log_index, asked_at, is_applied=is_applied)
         return outcome
+
+    def propose_aside(self, body: Body, timeout_s: float, *, token: bytes = b"") -> Verdict:
+        """Propose a command that only prepares a commit, and so is no write of the request.
+
+        With the `token` of the write lock's holder, it passes that lock and leaves it in place.
+        """
+        client, proposal_id = self.client, token + proposal_ids.next()
+        command = Command(proposal_id, client.cluster_time_ms() + int(timeout_s * 2000), body)
+        return client.propose(proposal_id, encode_command(command), timeout_s=timeout_s).verdict
 
     def note_write_set(self, index: int, asked_at: float, *, is_applied: bool) -> None:
         """Record that this machine has passed the entry of a write-set proposed at `asked_at`."""

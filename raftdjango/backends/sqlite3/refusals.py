@@ -21,8 +21,7 @@ def refuse_unreplicable(
     statement: UserStatement, django: DjangoState, *, in_transaction: bool
 ) -> None:
     """Refuse a statement that would bypass replication, or that a replay could not repeat."""
-    kind = statement.kind
-    word = statement.sql.split(maxsplit=1)[0].upper()
+    kind, word = statement.kind, statement.parsed.verb
     if kind is Kind.REFUSED:
         way = " Run `manage.py raftctl vacuum` on each machine." if word == "VACUUM" else ""
         raise NotReplicable(

@@ -11,7 +11,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
 from raftdjango.backends.sqlite3.capture.triggers import Capture
+from raftdjango.backends.sqlite3.committer import Committer
 from raftdjango.backends.sqlite3.django_state import DjangoState
+from raftdjango.backends.sqlite3.executor import Executor
 from raftdjango.backends.sqlite3.fresh_reads import Freshness
 from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.backends.sqlite3.proposer import Proposer
@@ -38,7 +40,7 @@ class Parts(NamedTuple):
     client: Callable[[DjangoState], NodeClient] = lambda django: SocketClient(
         django.alias, pooled=True, starter=starter_for(django.alias)
     )
-    transaction: type[Transaction] = Transaction
+    committer: type[Committer] = Committer
     freshness: type[Freshness] = Freshness
 
 
@@ -71,7 +73,8 @@ class Replication:
             later_holders=partial(_later_holders, django.alias),
         )
         self.freshness = parts.freshness(django, local, proposer.refresh)
-        self.transaction = parts.transaction(django, local, lock, proposer, self.freshness)
+        executor = Executor(local, lock, proposer)
+        self.transaction = Transaction(parts.committer(django, executor, self.freshness))
         self._is_attached = True
 
     def detach(self, *, in_child: bool = False) -> None:
@@ -97,7 +100,7 @@ class Replication:
     @property
     def is_aborted(self) -> bool:
         """Whether the open transaction can only be rolled back."""
-        return self._is_attached and self.transaction.aborted is not None
+        return self._is_attached and self.transaction.executor.aborted is not None
 
     @property
     def has_write_lock(self) -> bool:

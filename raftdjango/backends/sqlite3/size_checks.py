@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.backends.sqlite3.capture.packing import too_large
-from raftdjango.sql.quoting import quote, unquote
+from raftdjango.sql.quoting import quote
 from raftdjango.sql.tokenizer import QUOTED_NAME_PATTERN, tokenize
 
 if TYPE_CHECKING:
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 TEXT_FACTOR = 3
 """As a text, a number takes at most so many times the bytes that it takes in an entry."""
-_STORING = re.compile(rf"(?:INSERT INTO|UPDATE) ({QUOTED_NAME_PATTERN})")
-"""How Django begins a statement that stores values. Others are refused once they have stored it."""
 _WITH_VALUES = re.compile(rf'UPDATE|DELETE|INSERT INTO {QUOTED_NAME_PATTERN} \([\w", ]*\) VALUES')
 """How Django begins its writes, none of which is an INSERT ... SELECT."""
 _INSERTING_ALL = (["INSERT"], ["REPLACE"], ["INSERT", "OR", "REPLACE"], ["INSERT", "OR", "ABORT"])
@@ -33,11 +31,12 @@ _INSERTING_ALL = (["INSERT"], ["REPLACE"], ["INSERT", "OR", "REPLACE"], ["INSERT
 
 def refuse_huge_value(statement: UserStatement, local: LocalTransaction, bytes_max: int) -> None:
     """Raise `TransactionTooLarge` if a parameter of a write is too large for any entry."""
-    for value in statement.params if type(statement.params) is tuple else ():
-        if (type(value) is str or type(value) is bytes) and len(value) > bytes_max:
-            target = _STORING.match(statement.sql)
-            if target and not _may_be_stored(local, unquote(target[1]), len(value)):
-                raise too_large(bytes_max)
+    # A write in another spelling than Django's is refused once it has stored the value.
+    table = statement.parsed.table if statement.parsed.verb != "DELETE" else ""
+    for value in statement.params if table and type(statement.params) is tuple else ():
+        is_huge = (type(value) is str or type(value) is bytes) and len(value) > bytes_max
+        if is_huge and not _may_be_stored(local, table, len(value)):
+            raise too_large(bytes_max)
 
 
 def _may_be_stored(local: LocalTransaction, table: str, length: int) -> bool:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.backends.sqlite3.backfills import is_backfill
 from raftdjango.backends.sqlite3.capture import journal, project_triggers
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
 from raftdjango.backends.sqlite3.cursor import UserStatement
+from raftdjango.backends.sqlite3.planner import Executed, Place
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind
 from raftdjango.sql.pinning import unpinnable
@@ -18,24 +18,23 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
+    from raftdjango.backends.sqlite3.planner import Planner
 
 OWN_SAVEPOINT = "raftdjango_statement"
 
 
-def execute_write(local: LocalTransaction, statement: UserStatement) -> None:
+def execute_write(local: LocalTransaction, statement: UserStatement, planner: Planner) -> None:
     """Execute a write in the local transaction, and leave what it does in the journal."""
-    if not statement.is_of_rows:
-        _as_statement(local, statement)
-        return
-    if not (local.is_migrating and is_backfill(local, statement)):
+    if planner.plan(statement, Place.INSIDE) is Executed.ROWS:
         local.capture.prepare_triggers_for_capture(statement.sql)
-        with suppress(WritesVirtualTable):
+        with suppress(WritesVirtualTable):  # Only SQLite's compiler finds that out.
             local.run(statement.run)
             return
     try:
         _as_statement(local, statement)
     finally:
-        local.capture.forget_statements()  # The guard has to see this SQL again next time.
+        if statement.is_of_rows:
+            local.capture.forget_statements()  # The guard has to see this SQL again next time.
 
 
 def _as_statement(local: LocalTransaction, given: UserStatement) -> None:

@@ -14,24 +14,20 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere
+from raftdjango.backends.sqlite3.cursor import UnexecutedResult
+from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate
 from raftdjango.sql.determinism import is_literal
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.tokenizer import TokenKind, tokenize
-from raftdjango.sql.values import (
-    NotBindable,
-    bound_row,
-    to_number,
-    with_numbers,
-)
+from raftdjango.sql.values import NotBindable, bound_row, fetched_value, to_number, with_numbers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
-    from raftdjango.entries import Row, Table
+    from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.entries import Row, Table, Verdict
 
-BlindOperation = BlindInsert | BlindUpdate | BlindDelete | ChangeWhere
 CACHED_STATEMENTS_MAX, CACHED_SQL_LENGTH_MAX = 512, 1_000
 """The limits of each table's cache of parsed statements."""
 
@@ -61,17 +57,15 @@ class BlindTable:
             self._shapes[names] = _insert_shape(self.spec, names)
         return self._shapes[names]
 
-    def parsed(self, sql: str, parse: Callable[[BlindTable, str], _ByKey | None]) -> _ByKey | None:
-        """Return `parse(self, sql)`, from the cache if possible."""
-        try:
-            return self._statements[sql]
-        except KeyError:
-            statement = parse(self, sql)
+    def change(self, sql: str) -> _ByKey | None:
+        """Return the parts of an UPDATE or DELETE by key, or None for any other statement."""
+        if len(sql) > CACHED_SQL_LENGTH_MAX:
+            return _parse_change(self, sql)
+        if sql not in self._statements:
             if len(self._statements) >= CACHED_STATEMENTS_MAX:
                 self._statements.clear()
-            if len(sql) <= CACHED_SQL_LENGTH_MAX:
-                self._statements[sql] = statement
-            return statement
+            self._statements[sql] = _parse_change(self, sql)
+        return self._statements[sql]
 
 
 # INSERT ------------------------------------------------------------------------------------------
@@ -172,6 +166,23 @@ def _split_returning(
     return positions, tuple(name for name in names if name not in columns)
 
 
+def answer_insert(
+    statement: UserStatement, spec: TableSpec, first: BlindInsert, verdict: Verdict
+) -> None:
+    """Give the cursor the row count, key and rows that SQLite would have given."""
+    insert = read_insert(statement.sql)
+    assert insert is not None
+    names = [*(first.table.columns[place] for place in first.returning), *first.returning_names]
+    stored = [dict(zip(names, row, strict=True)) for row in verdict.rows]
+    rows = [
+        tuple(fetched_value(row[name], spec.types[name]) for name in insert.returning)
+        for row in stored
+    ]
+    key: Any = stored[-1].get(spec.rowid_key or "") if stored else None
+    answer = UnexecutedResult(insert.rows, key, insert.returning)
+    statement.cursor.answer_unexecuted(answer, rows if insert.returning else None)
+
+
 # UPDATE and DELETE -------------------------------------------------------------------------------
 
 
@@ -186,38 +197,36 @@ class _ByKey(NamedTuple):
     """The number of keys, which are the last parameters."""
 
 
-def update_operation(table: BlindTable, sql: str, parameters: Sequence[Any]) -> BlindUpdate | None:
-    """Return the operation for SQL like `UPDATE t SET a = %s, b = NULL WHERE t.key = %s`."""
-    update, spec = table.parsed(sql, _parse_update), table.spec
-    if update is None or len(parameters) != update.nulls.count(False) + update.key_count:
+def change_by_key(
+    table: BlindTable, sql: str, parameters: Sequence[Any]
+) -> BlindUpdate | BlindDelete | None:
+    """Return the operation for an UPDATE or DELETE of the rows with some keys.
+
+    The SQL is like `UPDATE t SET a = %s, b = NULL WHERE t.key = %s`, or like
+    `DELETE FROM t WHERE t.key IN (%s, %s)`.
+    """
+    change, spec = table.change(sql), table.spec
+    if change is None or len(parameters) != change.nulls.count(False) + change.key_count:
         return None
     assigned = iter(parameters)
-    numeric = [at for at, position in enumerate(update.positions) if position in spec.numeric]
+    numeric = [at for at, position in enumerate(change.positions) if position in spec.numeric]
     try:
-        values = bound_row([None if null else next(assigned) for null in update.nulls])
-        keys = _keys(spec, parameters[-update.key_count :])
+        values = bound_row([None if null else next(assigned) for null in change.nulls])
+        keys = _keys(spec, parameters[-change.key_count :])
     except NotBindable:
         return None
-    changes = tuple(zip(update.positions, with_numbers(values, numeric), strict=True))
-    return None if keys is None else BlindUpdate(spec.table, keys, changes)
-
-
-def delete_operation(table: BlindTable, sql: str, parameters: Sequence[Any]) -> BlindDelete | None:
-    """Return the operation for SQL like `DELETE FROM t WHERE t.key IN (%s, %s)`."""
-    delete = table.parsed(sql, _parse_delete)
-    if delete is None or len(parameters) != delete.key_count:
+    if keys is None:
         return None
-    try:
-        keys = _keys(table.spec, parameters)
-    except NotBindable:
-        return None
-    return None if keys is None else BlindDelete(table.spec.table, keys)
+    changes = tuple(zip(change.positions, with_numbers(values, numeric), strict=True))
+    return BlindUpdate(spec.table, keys, changes) if changes else BlindDelete(spec.table, keys)
 
 
-def _parse_update(table: BlindTable, sql: str) -> _ByKey | None:
+def _parse_change(table: BlindTable, sql: str) -> _ByKey | None:
     head, _, where = sql.partition(" WHERE ")
-    prefix = f"UPDATE {table.quoted_name} SET "
-    if not head.startswith(prefix):
+    key_count, prefix = _key_count(table, where), f"UPDATE {table.quoted_name} SET "
+    if key_count and head == f"DELETE FROM {table.quoted_name}":
+        return _ByKey((), (), key_count)
+    if not key_count or not head.startswith(prefix):
         return None
     positions: list[int] = []
     nulls: list[bool] = []
@@ -230,14 +239,7 @@ def _parse_update(table: BlindTable, sql: str) -> _ByKey | None:
             return None
         positions.append(position)
         nulls.append(value == "NULL")
-    key_count = _key_count(table, where)
-    return _ByKey(tuple(positions), tuple(nulls), key_count) if key_count else None
-
-
-def _parse_delete(table: BlindTable, sql: str) -> _ByKey | None:
-    head, _, where = sql.partition(" WHERE ")
-    key_count = _key_count(table, where) if head == f"DELETE FROM {table.quoted_name}" else 0
-    return _ByKey((), (), key_count) if key_count else None
+    return _ByKey(tuple(positions), tuple(nulls), key_count)
 
 
 def _key_count(table: BlindTable, where: str) -> int:

@@ -14,7 +14,8 @@ from __future__ import annotations
 import sqlite3
 import threading
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind, classify
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _TEXT_FACTORY: Any = vars(sqlite3.Connection)["text_factory"]
 _ISOLATION_LEVEL: Any = vars(sqlite3.Connection)["isolation_level"]
+_CURSORS_LOCK = attrgetter("connection.lock")
 _LEGACY_TRANSACTION_CONTROL = -1
 _HARMLESS_SETTINGS = frozenset({1007, 1013, 1014})
 """SQLITE_DBCONFIG_ENABLE_QPSG, DQS_DML and DQS_DDL, which Python 3.11 has no names for."""
@@ -41,6 +43,28 @@ _ONLY_HERE = (
     "is the project's own, and raftnodes do not have it. Use it in queries, and store what it gives "
     "in a column"
 )
+
+
+def _locked(method: T, lock_of: Callable[[Any], Any] = attrgetter("lock")) -> T:
+    """Return the driver's method behind the connection's lock."""
+    call: Any = method
+
+    def locked(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        with lock_of(self):
+            return call(self, *args, **kwargs)
+
+    return cast("T", locked)
+
+
+def _registering(method: Callable[..., None]) -> Any:
+    """Likewise for a method that registers a function or collation, whose name it notes."""
+
+    def register(self: LockedConnection, name: str, *args: Any, **kwargs: Any) -> None:
+        self.note_function(name.lower())
+        with self.lock:
+            method(self, name, *args, **kwargs)
+
+    return register
 
 
 class LockedConnection(sqlite3.Connection):
@@ -60,40 +84,22 @@ class LockedConnection(sqlite3.Connection):
         self._progress: tuple[Callable[[], Any], int] | None = None
         self._is_aborting: Callable[[], Any] | None = None
         self._plain = 0
-        self._row_factory: Any = None
-        self._text_factory: Any = str
         kwargs.pop("autocommit", None)  # It could make `rollback()` do nothing, or begin anew.
         super().__init__(*args, **kwargs)
 
     # -- what is fetched ------------------------------------------------------------------------
 
-    # The project's row and text factories apply to the project's cursors only. The driver never
-    # gets them, so `execute()` and `rows()` fetch the stored values, on which the capture depends.
-
-    @property
-    def row_factory(self) -> Any:
-        """The row factory of the project's cursors."""
-        return self._row_factory
-
-    @row_factory.setter
-    def row_factory(self, factory: Any) -> None:
-        self._row_factory = factory
-
-    @property
-    def text_factory(self) -> Any:
-        """The text factory of the project's cursors."""
-        return self._text_factory
-
-    @text_factory.setter
-    def text_factory(self, factory: Any) -> None:
-        self._text_factory = factory
+    # The project's row and text factories apply to the project's cursors only. These attributes hide
+    # the driver's, so `execute()` and `rows()` fetch the stored values, on which the capture depends.
+    row_factory: Any = None
+    text_factory: Any = str
 
     def fetch(self, fetch: Callable[[], T]) -> T:
         """Call `fetch` with the project's text factory in force."""
         with self.lock:
-            if self._text_factory is str:
+            if self.text_factory is str:
                 return fetch()
-            _TEXT_FACTORY.__set__(self, self._text_factory)
+            _TEXT_FACTORY.__set__(self, self.text_factory)
             try:
                 return fetch()
             finally:
@@ -114,7 +120,7 @@ class LockedConnection(sqlite3.Connection):
             if factory is None:
                 factory = LockedCursor if self._plain else ApplicationCursor
             made = super().cursor(factory)
-            made.row_factory = None if self._plain else self._row_factory
+            made.row_factory = None if self._plain else self.row_factory
             return made
 
     def execute(self, *args: Any) -> Any:
@@ -137,28 +143,16 @@ class LockedConnection(sqlite3.Connection):
 
     # -- the driver's methods, behind the lock --------------------------------------------------
 
-    def create_function(self, name: str, *args: Any, **kwargs: Any) -> None:
-        self._note(name)
-        with self.lock:
-            super().create_function(name, *args, **kwargs)
+    commit = _locked(sqlite3.Connection.commit)
+    rollback = _locked(sqlite3.Connection.rollback)
+    close = _locked(sqlite3.Connection.close)
+    __exit__ = _locked(sqlite3.Connection.__exit__)
+    create_function = _registering(sqlite3.Connection.create_function)
+    create_aggregate = _registering(sqlite3.Connection.create_aggregate)
+    create_window_function = _registering(sqlite3.Connection.create_window_function)
+    create_collation = _registering(sqlite3.Connection.create_collation)
 
-    def create_aggregate(self, name: str, *args: Any) -> None:
-        self._note(name)
-        with self.lock:
-            super().create_aggregate(name, *args)
-
-    def create_window_function(self, name: str, *args: Any) -> None:
-        self._note(name)
-        with self.lock:
-            super().create_window_function(name, *args)
-
-    def create_collation(self, name: str, *args: Any) -> None:
-        self._note(name)
-        with self.lock:
-            super().create_collation(name, *args)
-
-    def _note(self, name: str) -> None:
-        name = name.lower()
+    def note_function(self, name: str) -> None:
         self.made_by_user.add(name)
         self._has_own_settings |= self._guard is not None
         # Django registers its own functions before the guard is installed.
@@ -193,14 +187,14 @@ class LockedConnection(sqlite3.Connection):
     def is_customised(self) -> bool:
         """Whether a query may give another result on this connection than on a new one."""
         has_like_pragma = self._guard is not None and self._guard.has_like_pragma
-        has_factory = self._row_factory is not None or self._text_factory is not str
+        has_factory = self.row_factory is not None or self.text_factory is not str
         return bool(self._of_project) or self._extensible or has_like_pragma or has_factory
 
     @property
     def is_configured(self) -> bool:
         """Whether the project has set or registered anything on this connection."""
         has_set_pragma = self._guard is not None and self._guard.has_set_pragma
-        has_factory = self._row_factory is not None or self._text_factory is not str
+        has_factory = self.row_factory is not None or self.text_factory is not str
         return self._has_own_settings or self._extensible or has_set_pragma or has_factory
 
     def enable_load_extension(self, *args: Any) -> None:
@@ -233,22 +227,6 @@ class LockedConnection(sqlite3.Connection):
                 super().set_progress_handler(lambda: handler() or is_aborting(), steps)
             else:
                 super().set_progress_handler(handler, steps)
-
-    def commit(self) -> None:
-        with self.lock:
-            super().commit()
-
-    def rollback(self) -> None:
-        with self.lock:
-            super().rollback()
-
-    def __exit__(self, *error: Any) -> Any:  # noqa: PYI036 - as the driver's
-        with self.lock:
-            return super().__exit__(*error)
-
-    def close(self) -> None:
-        with self.lock:
-            super().close()
 
     # -- what would bypass replication ----------------------------------------------------------
 
@@ -357,18 +335,11 @@ class LockedCursor(sqlite3.Cursor):
             self.connection.refuse_changes(args[0] if args else None)
             return super().executemany(*args, **kwargs)
 
-    def executescript(self, *args: Any, **kwargs: Any) -> Self:
-        with self.connection.lock:
-            super().executescript(*args, **kwargs)
-        return self
-
-    def fetchone(self) -> Any:
-        with self.connection.lock:
-            return super().fetchone()
-
-    def fetchmany(self, *args: Any, **kwargs: Any) -> list[Any]:
-        with self.connection.lock:
-            return super().fetchmany(*args, **kwargs)
+    executescript = _locked(sqlite3.Cursor.executescript, _CURSORS_LOCK)
+    fetchone = _locked(sqlite3.Cursor.fetchone, _CURSORS_LOCK)
+    fetchmany = _locked(sqlite3.Cursor.fetchmany, _CURSORS_LOCK)
+    __next__ = _locked(sqlite3.Cursor.__next__, _CURSORS_LOCK)
+    close = _locked(sqlite3.Cursor.close, _CURSORS_LOCK)
 
     def fetchall(self) -> list[Any]:
         """Fetch all rows. After an error, close the cursor, or it would pin the snapshot."""
@@ -378,14 +349,6 @@ class LockedCursor(sqlite3.Cursor):
             except sqlite3.Error:
                 self.close()
                 raise
-
-    def __next__(self) -> Any:
-        with self.connection.lock:
-            return super().__next__()
-
-    def close(self) -> None:
-        with self.connection.lock:
-            super().close()
 
 
 class ApplicationCursor(LockedCursor):

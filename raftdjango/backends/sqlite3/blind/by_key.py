@@ -11,7 +11,7 @@ affinity are left to the applier's SQLite.
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.backends.sqlite3.cursor import UnexecutedResult
@@ -28,14 +28,12 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.entries import Row, Table, Verdict
 
-CACHED_STATEMENTS_MAX, CACHED_SQL_LENGTH_MAX = 512, 1_000
-"""The limits of each table's cache of parsed statements."""
+CACHED_STATEMENTS_MAX = 512
+"""The size of each table's caches of parsed statements."""
 
 
 class BlindTable:
     """A table that allows blind writes, with its quoted names and its parsed statements."""
-
-    __slots__ = ("_shapes", "_statements", "positions", "quoted_key", "quoted_name", "spec")
 
     def __init__(self, spec: TableSpec) -> None:
         self.spec, table = spec, spec.table
@@ -46,26 +44,8 @@ class BlindTable:
         """The primary key as `"table"."column"`, or empty if it has several columns."""
         if len(table.key) == 1:
             self.quoted_key = f"{self.quoted_name}.{quote(table.columns[table.key[0]])}"
-        self._statements: dict[str, _ByKey | None] = {}
-        self._shapes: dict[tuple[str, ...], InsertShape | None] = {}
-
-    def insert_shape(self, names: tuple[str, ...]) -> InsertShape | None:
-        """Return the shape of an INSERT of these columns, or None if it cannot be blind."""
-        if names not in self._shapes:
-            if len(self._shapes) >= CACHED_STATEMENTS_MAX:
-                self._shapes.clear()
-            self._shapes[names] = _insert_shape(self.spec, names)
-        return self._shapes[names]
-
-    def change(self, sql: str) -> _ByKey | None:
-        """Return the parts of an UPDATE or DELETE by key, or None for any other statement."""
-        if len(sql) > CACHED_SQL_LENGTH_MAX:
-            return _parse_change(self, sql)
-        if sql not in self._statements:
-            if len(self._statements) >= CACHED_STATEMENTS_MAX:
-                self._statements.clear()
-            self._statements[sql] = _parse_change(self, sql)
-        return self._statements[sql]
+        self.insert_shape = lru_cache(CACHED_STATEMENTS_MAX)(partial(_insert_shape, spec))
+        self.change = lru_cache(CACHED_STATEMENTS_MAX)(partial(_parse_change, self))
 
 
 # INSERT ------------------------------------------------------------------------------------------
@@ -124,6 +104,7 @@ class InsertShape(NamedTuple):
 
 
 def _insert_shape(spec: TableSpec, names: Sequence[str]) -> InsertShape | None:
+    """Return the shape of an INSERT of these columns, or None if it cannot be blind."""
     table = spec.table
     try:
         columns = tuple(table.columns.index(name) for name in names)

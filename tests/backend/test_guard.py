@@ -161,6 +161,7 @@ class TestRefused(TransactionTestCase):
         self.assert_refused("ATTACH ':memory:' AS mine", "ATTACH")
         self.assert_refused("DETACH mine")
         self.assert_refused("VACUUM", "Run `manage.py raftctl vacuum` on each machine")
+        self.assert_refused("/* nightly */ vacuum;", "VACUUM would work.* raftctl vacuum")
 
     def test_pragmas_that_write(self) -> None:
         for pragma in (

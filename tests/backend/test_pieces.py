@@ -7,6 +7,7 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 
 from raftdjango.backends.sqlite3 import large_inserts
+from raftdjango.backends.sqlite3.keys import Keys
 from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.client.own_writes import recording
 from raftdjango.entries import Stage, Unstage
@@ -190,3 +191,18 @@ def test_few_rows_locks_updates_reads_and_earlier_levels_travel_whole(monkeypatc
     monkeypatch.setattr(InProcessClient, "level", lambda self: 5)
     create(prefix="earlier")
     assert [each.count("Insert") for each in proposed] == [6, 13, 13, 13, 13]
+
+
+def test_an_insert_that_gets_no_lease_sends_the_rows_of_its_replay(monkeypatch):
+    def lose_the_lock(*_):
+        monkeypatch.setattr(Keys, "reserve", reserve)
+        connection.replication.transaction.lock.give_back()
+        elsewhere(lambda: Account.objects.create(name="other"))
+        return False
+
+    reserve = Keys.reserve
+    monkeypatch.setattr(Keys, "reserve", lose_the_lock)
+    values = ", ".join(["(%s, %s)"] * 13)
+    with transaction.atomic():
+        raw(f'INSERT INTO "backend_account" ("name", "balance") VALUES {values}', [*range(26)])
+    assert Account.objects.count() == 14

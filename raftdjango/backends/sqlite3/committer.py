@@ -145,7 +145,7 @@ class Committer:
             executor.follow_schema(needs_lock=True)
             plan = executor.planner.plan(statement, Place.FIRST)
             if isinstance(plan, Unexecuted):
-                statement.cursor.answer_unexecuted(UnexecutedResult(plan.count))
+                statement.cursor.answer_unexecuted(UnexecutedResult(plan.row_count))
                 executor.remember(statement)
                 executor.close_local()
                 executor.progress.history.writes, executor.progress.unexecuted = True, plan

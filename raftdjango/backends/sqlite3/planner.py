@@ -64,7 +64,7 @@ class Unexecuted(NamedTuple):
     """The plan by which only the appliers execute a write."""
 
     operations: tuple[Operation, ...]
-    count: int = -1
+    row_count: int = -1
     """How many rows it will change, if the worker has counted them."""
 
 
@@ -104,7 +104,7 @@ class Planner:
         """Count the rows of a DELETE. Return None if they are few, or if deleting them could fail."""
         local, capture = self._local, self._capture
         table = self._target_table(statement) if capture.is_current else None
-        change = table and self._by_condition(table, statement)
+        change = None if table is None else self._by_condition(table, statement)
         if change is None or not capture.foreign_keys_enabled():
             return None
         rows = f"FROM {quote(change.table.name)} {change.sql}"

@@ -9,7 +9,7 @@ from django.db import DatabaseError, connection, transaction
 from django.test import TransactionTestCase
 
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import Kind
+from raftdjango.sql.classify import Kind, Parsed
 from tests.backend.block_support import lock_to_write
 from tests.backend.helpers import elsewhere, entries, raw
 from tests.backend.models import Account
@@ -211,7 +211,9 @@ class TestRefused(TransactionTestCase):
         """Whatever the classifier takes it for."""
         unknown = "SELECT 1 /* and */"
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("raftdjango.backends.sqlite3.cursor.classify", lambda sql: Kind.READ)
+            patch.setattr(
+                "raftdjango.backends.sqlite3.cursor.parse", lambda _: Parsed(Kind.READ, "SELECT")
+            )
             with pytest.raises(NotReplicable):
                 raw(INSERT)
             with pytest.raises(NotReplicable), transaction.atomic():

@@ -39,7 +39,15 @@ WAYS: dict[str, dict[str, dict[str, Any]]] = {
     "insert": {"pieces": {}, "rows": {f"{BACKEND}.large_inserts.PIECES_MIN": 10**9}},
 }
 """For each kind of write its ways, and what the caller patches to take them."""
-CASES = ["create:20", "save:20", "delete:500", "delete:10000", "insert:30000", "insert:400:100000"]
+CASES = [
+    "create:20",
+    "save:20",
+    "delete:500",
+    "delete:10000",
+    "insert:30000",
+    "insert:100000",
+    "insert:400:100000",
+]
 FIGURES = [
     "caller, ms",
     "its CPU, ms",

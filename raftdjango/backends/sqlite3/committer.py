@@ -148,6 +148,7 @@ class Committer:
                 statement.cursor.answer_unexecuted(UnexecutedResult(plan.row_count))
                 executor.remember(statement)
                 executor.close_local()
+                self.lock.begin_writing()
                 executor.progress.history.writes, executor.progress.unexecuted = True, plan
                 return
         executor.execute(statement, for_update)

@@ -192,6 +192,8 @@ class Executor:
                     writes or needs_lock or (may_lock and progress.lock_at_next_query)
                 ):
                     self.wait_for_lock(optional=not (writes or needs_lock))
+                if writes and not lock.begin_writing():
+                    continue
                 if not progress.is_caught_up or (
                     writes and self.local.state is not LocalState.WRITING
                 ):

@@ -79,7 +79,6 @@ class LockedConnection(sqlite3.Connection):
         self.may_have_spilled = False
         """Whether the open transaction may have pages in SQLite's write-ahead log."""
         self._extensible = False
-        self._has_own_settings = False
         self._guard: Guard | None = None
         self._progress: tuple[Callable[[], Any], int] | None = None
         self._is_aborting: Callable[[], Any] | None = None
@@ -147,6 +146,7 @@ class LockedConnection(sqlite3.Connection):
     rollback = _locked(sqlite3.Connection.rollback)
     close = _locked(sqlite3.Connection.close)
     __exit__ = _locked(sqlite3.Connection.__exit__)
+    set_trace_callback = _locked(sqlite3.Connection.set_trace_callback)
     create_function = _registering(sqlite3.Connection.create_function)
     create_aggregate = _registering(sqlite3.Connection.create_aggregate)
     create_window_function = _registering(sqlite3.Connection.create_window_function)
@@ -154,7 +154,6 @@ class LockedConnection(sqlite3.Connection):
 
     def note_function(self, name: str) -> None:
         self.made_by_user.add(name)
-        self._has_own_settings |= self._guard is not None
         # Django registers its own functions before the guard is installed.
         if self._guard is not None and name not in PINNED_FUNCTIONS:
             self._of_project.add(name)
@@ -190,27 +189,14 @@ class LockedConnection(sqlite3.Connection):
         has_factory = self.row_factory is not None or self.text_factory is not str
         return bool(self._of_project) or self._extensible or has_like_pragma or has_factory
 
-    @property
-    def is_configured(self) -> bool:
-        """Whether the project has set or registered anything on this connection."""
-        has_set_pragma = self._guard is not None and self._guard.has_set_pragma
-        has_factory = self.row_factory is not None or self.text_factory is not str
-        return self._has_own_settings or self._extensible or has_set_pragma or has_factory
-
     def enable_load_extension(self, *args: Any) -> None:
         """Allow extensions, and assume from now on that they may replace any function."""
         self._extensible = True
         with self.lock:
             super().enable_load_extension(*args)
 
-    def set_trace_callback(self, *args: Any) -> None:
-        self._has_own_settings = True
-        with self.lock:
-            super().set_trace_callback(*args)
-
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
         """Set the project's handler. SQLite allows one, so `abort_if` then checks at its interval."""
-        self._has_own_settings = True
         self._progress = (progress_handler, n) if progress_handler and n > 0 else None
         self.abort_if(self._is_aborting)
 
@@ -280,7 +266,6 @@ class LockedConnection(sqlite3.Connection):
         """Set any of SQLite's limits except the depth of triggers, which the capture controls."""
         if category == sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH:
             _refuse("the limit of triggers' depth is what keeps changes to transactions")
-        self._has_own_settings = True
         return super().setlimit(category, limit)
 
     def setconfig(self, op: int, enable: bool = True, /) -> None:  # noqa: FBT001, FBT002
@@ -290,7 +275,6 @@ class LockedConnection(sqlite3.Connection):
                 "setconfig() may not switch what replication rests on. For foreign keys there is "
                 "connection.disable_constraint_checking()"
             )
-        self._has_own_settings = True
         super().setconfig(op, enable)  # type: ignore[misc]
 
     @property

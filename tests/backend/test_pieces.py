@@ -7,6 +7,7 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 
 from raftdjango.backends.sqlite3 import large_inserts
+from raftdjango.backends.sqlite3.keys import Keys
 from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.client.own_writes import recording
 from raftdjango.entries import Stage, Unstage
@@ -28,17 +29,17 @@ def _small_pieces(monkeypatch):
 @pytest.fixture
 def after_first(monkeypatch):
     """Has something happen after the first command of a kind."""
-    original = large_inserts._propose
+    original = Proposer.propose_aside
 
     def arrange(kind, work):
-        def propose(client, body, timeout_s):
-            verdict = original(client, body, timeout_s)
+        def propose(proposer, body, timeout_s, **options):
+            verdict = original(proposer, body, timeout_s, **options)
             if isinstance(body, kind):
-                monkeypatch.setattr(large_inserts, "_propose", original)
+                monkeypatch.setattr(Proposer, "propose_aside", original)
                 work()
             return verdict
 
-        monkeypatch.setattr(large_inserts, "_propose", propose)
+        monkeypatch.setattr(Proposer, "propose_aside", propose)
 
     return arrange
 
@@ -154,9 +155,9 @@ def test_doubt_about_the_write_set_reaches_the_caller(monkeypatch):
 
 
 def test_pieces_that_were_pruned_are_sent_again_with_the_same_keys(after_first, monkeypatch):
-    def lose_the_first(client, staged):
+    def lose_the_first(proposer, staged):
         monkeypatch.setattr(large_inserts, "stage", stage)
-        stage(client, staged[1:])
+        stage(proposer, staged[1:])
 
     stage = large_inserts.stage
     monkeypatch.setattr(large_inserts, "stage", lose_the_first)
@@ -190,3 +191,18 @@ def test_few_rows_locks_updates_reads_and_earlier_levels_travel_whole(monkeypatc
     monkeypatch.setattr(InProcessClient, "level", lambda self: 5)
     create(prefix="earlier")
     assert [each.count("Insert") for each in proposed] == [6, 13, 13, 13, 13]
+
+
+def test_an_insert_that_gets_no_lease_sends_the_rows_of_its_replay(monkeypatch):
+    def lose_the_lock(*_):
+        monkeypatch.setattr(Keys, "reserve", reserve)
+        connection.replication.transaction.lock.give_back()
+        elsewhere(lambda: Account.objects.create(name="other"))
+        return False
+
+    reserve = Keys.reserve
+    monkeypatch.setattr(Keys, "reserve", lose_the_lock)
+    values = ", ".join(["(%s, %s)"] * 13)
+    with transaction.atomic():
+        raw(f'INSERT INTO "backend_account" ("name", "balance") VALUES {values}', [*range(26)])
+    assert Account.objects.count() == 14

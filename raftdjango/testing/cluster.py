@@ -38,7 +38,7 @@ from raftdjango.system_tables.schema import stored_outcome
 from raftdjango.testing import injection
 from raftdjango.testing.applier import verify_digest
 from raftdjango.testing.leader import InProcessLeader
-from raftdjango.testing.testcase import FreshnessUnderTest, TransactionUnderTest, in_test_case
+from raftdjango.testing.testcase import CommitterUnderTest, FreshnessUnderTest, in_test_case
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -173,14 +173,14 @@ class InProcessClient:
         cluster = self.cluster
         wrapper = self._django.wrapper
         if wrapper.connection is not None:
-            transaction = replication_of(wrapper).transaction
-            if not isinstance(transaction, TransactionUnderTest):
+            committer = replication_of(wrapper).transaction.committer
+            if not isinstance(committer, CommitterUnderTest):
                 raise ImproperlyConfigured(
                     f"This thread opened the database {wrapper.alias!r} before it became a test "
                     "database. Close that connection first: django.db.connections.close_all()."
                 )
             if in_test_case(wrapper):
-                return transaction.apply_here(command, cluster.time_ms())
+                return committer.apply_here(command, cluster.time_ms())
         try:
             outcome = injection.apply_or_fail(
                 self._django.alias,
@@ -271,5 +271,5 @@ class InProcessClient:
             leader.unlock(token, keep_rows=False)
 
 
-PARTS = Parts(InProcessClient, TransactionUnderTest, FreshnessUnderTest)
+PARTS = Parts(InProcessClient, CommitterUnderTest, FreshnessUnderTest)
 """What a connection to a test database has in place of the usual parts."""

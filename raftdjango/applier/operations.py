@@ -14,7 +14,7 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.applier import key_leases, legacy, staging
+from raftdjango.applier import key_leases, legacy, returning, staging
 from raftdjango.applier.conflicts import (
     ONE_BY_ONE,
     ROW_COUNT_DIFFERS,
@@ -189,10 +189,10 @@ class OperationExecutor:
         sql, row_range = self._table_sql.get(operation.table), (operation.first, operation.count)
         if staging.count(self._cursor, *row_range) != operation.count:
             raise conflict(sql.table.name, ROW_GONE)
-        insert = sql.insert_from(staging.select_sql(len(sql.table.columns)))
+        staged = staging.select_sql(len(sql.table.columns))
         positions = tuple({at for reference in sql.outgoing for at in reference.positions})
-        rows = set(self._cursor.execute(insert + sql.returning(positions), row_range))
-        self._note_captured_write(sql, self._cursor.rowcount, operation.count)
+        count, rows = returning.insert_from(self._cursor, sql, staged, row_range, positions)
+        self._note_captured_write(sql, count, operation.count)
         self._checks.note_written(sql, [sql.pad_row(positions, row) for row in rows])
 
     def _update(self, operation: Update) -> None:
@@ -288,7 +288,7 @@ class OperationExecutor:
 
     def _insert_returning(self, sql: TableSql, insert: BlindInsertSql, rows: Sequence[Row]) -> None:
         for values in rows:
-            (row,) = self._cursor.execute(insert.sql, values).fetchall()
+            row = returning.insert_row(self._cursor, sql, insert, values)
             if insert.returned_count:
                 self._returned_rows.append(row[: insert.returned_count])
             if insert.returns_row:
@@ -335,11 +335,9 @@ class OperationExecutor:
             raise conflict(sql.table.name, ONE_BY_ONE)
         else:
             references = sql.incoming
-        verb = f"UPDATE OR ABORT {sql.name}" if columns else f"DELETE FROM {sql.name}"
         positions = sorted({at for reference in references for at in reference.positions})
-        statement = f"{verb} {operation.sql}{sql.returning(positions)}"
-        rows = self._cursor.execute(statement, operation.parameters).fetchall()
-        self._note_blind_write(operation, len(rows) if positions else self._cursor.rowcount)
+        count, rows = returning.change_where(self._cursor, sql, operation, positions)
+        self._note_blind_write(operation, count)
         for row in {sql.pad_row(tuple(positions), row) for row in rows}:
             if columns:
                 self._checks.note_written(sql, (row,))

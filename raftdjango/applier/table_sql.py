@@ -46,11 +46,13 @@ class BlindInsertSql(NamedTuple):
     columns: tuple[int, ...]
     """The column of each parameter. A key that the applier chooses comes last."""
     returns_only_key: bool
-    """Whether the worker wants back only the key that the applier chooses, so no RETURNING."""
+    """Whether the worker wants back only the key that the applier chooses."""
+    returned: str
+    """The result columns that are read from each new row, if any."""
     returned_count: int
-    """How many leading values of the RETURNING clause go back to the worker."""
+    """How many leading values of those go back to the worker."""
     returns_row: bool
-    """Whether the clause also returns the whole row, to check foreign keys that have defaults."""
+    """Whether the whole row follows them, to check foreign keys that have defaults."""
 
 
 class TableSql:
@@ -116,9 +118,13 @@ class TableSql:
             row[position] = value
         return tuple(row)
 
-    def returning(self, columns: Sequence[int]) -> str:
-        """Return the RETURNING clause for these columns, or "" if there are none."""
-        return _returning([self._selected[position] for position in columns])
+    def result_columns(self, columns: Sequence[int]) -> str:
+        """Return the SQL that yields the stored values of these columns."""
+        return ", ".join(self._selected[position] for position in columns)
+
+    def select_one(self, result_columns: str) -> str:
+        """Return the query for a part of one row. Its parameters are the key."""
+        return f"SELECT {result_columns} FROM {self.name} WHERE {self._where}"
 
     def update(self, columns: tuple[int, ...]) -> str:
         """Return the UPDATE of these columns. Its parameters are the new values, then the key."""
@@ -147,8 +153,8 @@ class TableSql:
                 at not in columns for reference in self.outgoing for at in reference.positions
             )
             returned = (*wanted, *table.columns, *self.generated) if returns_row else wanted
-            sql = self._insert(columns) + _returning(_raw_columns(returned))
-            insert = BlindInsertSql(sql, columns, only_key, len(wanted), returns_row)
+            sql, results = self._insert(columns), ", ".join(_raw_columns(returned))
+            insert = BlindInsertSql(sql, columns, only_key, results, len(wanted), returns_row)
             _cache(self._inserts, shape, insert, STATEMENTS_MAX)
         return insert
 
@@ -195,10 +201,6 @@ def _raw_columns(names: Sequence[str]) -> list[str]:
     The unary plus hides a column's declared type from the driver, and the alias hides its name.
     """
     return [f"+{quote(name)} AS c{number}" for number, name in enumerate(names)]
-
-
-def _returning(columns: Sequence[str]) -> str:
-    return f" RETURNING {', '.join(columns)}" if columns else ""
 
 
 def _cache(cache: dict[K, V], key: K, value: V, size_max: int) -> None:

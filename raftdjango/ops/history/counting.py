@@ -75,7 +75,8 @@ class RowCounter:
         """Apply entries without statements, and return what they have changed, by their indexes."""
         self._replay.apply(entries)
         counts: dict[int, Counts] = defaultdict(lambda: Counts({}, {}))
-        rows = self._connection.execute(f"DELETE FROM temp.{COUNTS} RETURNING *")
+        rows = self._connection.execute(f"SELECT * FROM temp.{COUNTS}").fetchall()
+        self._connection.execute(f"DELETE FROM temp.{COUNTS}")
         for index, number, name, *changed in rows:
             table, count, (tables, named) = self._names[number], TableCount(*changed), counts[index]
             tables[table] = tables[table].plus(count) if table in tables else count

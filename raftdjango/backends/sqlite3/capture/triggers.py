@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 
 PARENT = "raftdjango_journal_parent"
 TRIGGER_PREFIX = "raftdjango_capture_"
+_RELOAD = "raftdjango_reload"
 WIDTH_MIN = 32
 TRIGGER_DEPTH = 1_000
 """SQLite's default limit of nested triggers."""
@@ -305,7 +306,15 @@ class Capture:
             with self.guard.unlocked():
                 self.connection.execute("PRAGMA writable_schema = ON")
                 self.connection.execute("DELETE FROM temp.sqlite_master WHERE type = 'trigger'")
-                self.connection.execute("PRAGMA writable_schema = RESET")
+                self.connection.execute("PRAGMA writable_schema = OFF")
+                # SQLite reads its catalogue anew when DDL is undone. `writable_schema = RESET`
+                # would say that more clearly, but old versions ignore it.
+                self.connection.execute(f"SAVEPOINT {_RELOAD}")
+                try:
+                    self.connection.execute(f"CREATE TEMP TABLE {_RELOAD} (nothing_at_all)")
+                finally:
+                    self.connection.execute(f"ROLLBACK TO {_RELOAD}")
+                    self.connection.execute(f"RELEASE {_RELOAD}")
             self._made_triggers = False
         self.installed.clear()
         self.specs.clear()

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import io
+import logging
+import os
 import shutil
+import weakref
 from contextlib import ExitStack, nullcontext, suppress
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, Any, Self
@@ -16,6 +20,8 @@ if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
     from raftdjango.storage.tables import FileRow, FileTables
+
+logger = logging.getLogger("raftdjango.storage")
 
 
 class ContentReader(io.RawIOBase):
@@ -35,8 +41,8 @@ class ContentReader(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         position = offset + (0, self._position, self._file.size)[whence]
-        if position < 0:
-            raise ValueError(f"negative seek position {position}")
+        if position < 0:  # As on a disk. By this error `zipfile` tells that a file is too short.
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         self._position = position
         return position
 
@@ -71,17 +77,29 @@ class StoredFile(File):  # type: ignore[type-arg]
         """`read` opens the stored file, or raises `FileNotFoundError`."""
         self._read = read
         self._save = save
+        self.name = name
+        self._size = 0
+        """The size at the last `close()`."""
         self._open(mode)
         super().__init__(self.file, name)
         self.mode = mode
 
-    def _open(self, mode: str) -> None:
+    def _open(self, mode: str, *text_options: Any) -> None:
         if mode.replace("b", "").replace("t", "").replace("+", "") not in {"r", "w", "a"}:
             raise ValueError(f"{mode!r} is no mode of a stored file. Use r, w or a, with b or +.")
-        self._is_draft = "r" not in mode or "+" in mode
-        self._binary = self._draft(mode) if self._is_draft else self._read()
-        self.file = self._binary if "b" in mode else io.TextIOWrapper(self._binary, "utf-8")
-        self.mode = mode
+        if "b" in mode and any(each is not None for each in text_options):
+            raise ValueError("A binary mode takes no encoding, errors or newline.")
+        is_draft = "r" not in mode or "+" in mode
+        binary = self._draft(mode) if is_draft else self._read()
+        encoding, *others = text_options or [None]
+        self.file = (
+            binary if "b" in mode else io.TextIOWrapper(binary, encoding or "utf-8", *others)
+        )
+        self._binary, self.mode = binary, mode
+        # This watches the draft, which outlives `self` in `storage.open(name, "w").write(text)`.
+        self._unsaved = (
+            weakref.finalize(binary, _report, self.name, os.getpid()) if is_draft else None
+        )
 
     def _draft(self, mode: str) -> IO[bytes]:
         with ExitStack() as on_error:
@@ -97,26 +115,39 @@ class StoredFile(File):  # type: ignore[type-arg]
     @property
     def size(self) -> int:
         """The number of bytes. Django's would look for a local file of this name."""
+        if self.closed:
+            return self._size
         self.flush()
         position = self._binary.tell()
         size = self._binary.seek(0, io.SEEK_END)
         self._binary.seek(position)
         return size
 
-    def open(self, mode: str | None = None, *args: Any, **kwargs: Any) -> Self:
-        """Rewind the file, or open it anew if it is closed or `mode` is another one."""
-        if self.closed or mode not in {None, self.mode}:
+    def open(
+        self,
+        mode: str | None = None,
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> Self:
+        """Rewind the file, or open it anew if it is closed or is to be opened in another way."""
+        text_options = encoding, errors, newline
+        if self.closed or mode not in {None, self.mode} or text_options != (None, None, None):
             self.close()
-            self._open(mode or self.mode)
+            self._open(mode or self.mode, *text_options)
         else:
             self.seek(0)
         return self
 
     def close(self) -> None:
         """Close the file, and save it if its mode writes."""
+        if self.closed:
+            return
+        is_to_be_saved = self._end_draft()
         try:
-            if self._is_draft and not self.closed:
-                self.flush()
+            self._size = self.size
+            if is_to_be_saved:
                 self._binary.seek(0)
                 self._save(self._binary)
         finally:
@@ -124,5 +155,24 @@ class StoredFile(File):  # type: ignore[type-arg]
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         """Close the file. After an exception, leave the stored one as it was."""
-        self._is_draft &= error_type is None
+        if error_type is not None:
+            self._end_draft()
         self.close()
+
+    def _end_draft(self) -> bool:
+        """Return whether there was a draft that is neither saved nor given up."""
+        return self._unsaved is not None and self._unsaved.detach() is not None
+
+
+def _report(name: str, process: int) -> None:
+    """Say that a draft is lost.
+
+    It is not saved now: it may be half written, and the garbage collector may have interrupted a
+    transaction.
+    """
+    if process == os.getpid():
+        logger.error(
+            "Nothing was saved to %r: the file was opened for writing, and its close() was never "
+            "called. Write it in a block of `with storage.open(...)`.",
+            name,
+        )

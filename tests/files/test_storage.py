@@ -3,7 +3,8 @@
 import errno
 import io
 import tempfile
-from contextlib import suppress
+import zipfile
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -205,3 +206,67 @@ def test_a_missing_database_is_named_with_the_line_to_add(settings):
 
 def test_backups_do_not_go_into_the_cluster_itself():
     assert why_public(ReplicatedStorage(database="other", bucket="backups"))
+
+
+def closed(file):
+    file.close()
+    return file
+
+
+def written(file, data):
+    with file:
+        file.write(data)
+    return file
+
+
+def is_empty_zip(file):
+    with suppress(zipfile.BadZipFile):
+        return zipfile.ZipFile(file)
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda opened: closed(opened("rb")).size,
+        lambda opened: len(written(opened("ab"), b"more")),
+        lambda opened: written(opened("w"), "text").size,
+        lambda opened: closed(closed(opened("r+b"))).closed,
+        lambda opened: closed(opened("rb")).open("r", encoding="latin-1").read(),
+        lambda opened: closed(opened("rb")).open("r", -1, "ascii", "replace", "").read(),
+        lambda opened: closed(opened("rb")).open("rb", encoding="latin-1"),
+        lambda opened: closed(opened("rb")).open("w", encoding="latin-1", newline="\r").close(),
+        lambda opened: written(closed(opened("rb")).open("a", encoding="latin-1"), "é").size,
+        lambda opened: closed(opened("rb")).read(),
+        lambda opened: opened("rb").seek(-100, io.SEEK_END),
+        lambda opened: opened("rb").write(b"x"),
+        lambda opened: is_empty_zip(opened("rb")),
+        lambda opened: list(opened("rb")),
+    ],
+)
+def test_an_open_file_behaves_as_one_on_a_disk(storage, tmp_path, use):
+    def outcome(each):
+        each.save("a", ContentFile(b"caf\xe9\r\nend"))
+        with ExitStack() as files:
+            try:
+                answer = use(lambda mode: files.enter_context(each.open("a", mode)))
+            except (OSError, ValueError) as error:
+                answer = type(error)
+        return answer, tree(each)
+
+    assert outcome(storage) == outcome(FileSystemStorage(tmp_path))
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize(("mode", "data"), [("wb", b"new"), ("a", "new")])
+def test_a_file_that_is_never_closed_says_that_it_was_not_saved(storage, caplog, mode, data):
+    storage.open("a", mode).write(data)
+    (record,) = caplog.records
+    assert record.levelname == "ERROR"
+    assert "Nothing was saved to 'a'" in record.message
+    with storage.open("a", mode) as file:
+        file.write(data)
+    with suppress(KeyError), storage.open("a", mode):
+        raise KeyError
+    del file
+    assert tree(storage) == {"a": b"new"}
+    assert len(caplog.records) == 1

@@ -2,17 +2,21 @@
 
 Every proposal is encoded, decoded and applied, one at a time, through a second connection to the
 same file. So a test exercises the whole way of a write except for the network. Inside Django's
-`TestCase` the entry is applied on the test's own connection instead (`testcase.py`).
+`TestCase` the entry is applied on the test's own connection instead (`testcase.py`). A forked
+child uses its parent's cluster (`forks.py`).
 """
 
 from __future__ import annotations
 
 import os
+import socket
 import threading
 import time
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -34,14 +38,18 @@ from raftdjango.entries import (
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
-from raftdjango.system_tables.schema import stored_outcome
-from raftdjango.testing import injection
+from raftdjango.sql.schema import has_table
+from raftdjango.system_tables.events import WATCHERS
+from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
+from raftdjango.testing import forks, injection
 from raftdjango.testing.applier import verify_digest
 from raftdjango.testing.leader import InProcessLeader
 from raftdjango.testing.testcase import FreshnessUnderTest, TransactionUnderTest, in_test_case
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.wire.commit_token import CommitToken
     from raftdjango.wire.status import MemberStatus, Status
@@ -54,7 +62,7 @@ APPLIED_INDEX_SQL = "SELECT applied_index FROM main.raftdjango_state"
 class InProcessCluster:
     """The leader and the applier of one test database."""
 
-    _all: ClassVar[dict[tuple[int, str], InProcessCluster]] = {}
+    _all: ClassVar[dict[str, InProcessCluster]] = {}
     _allowed: ClassVar[set[str]] = set()
     _lock: ClassVar[threading.Lock] = threading.Lock()
 
@@ -62,6 +70,8 @@ class InProcessCluster:
         self.path = path
         self.winners = ConflictWinners()
         self.leader = InProcessLeader(self._apply)
+        self.in_use = threading.Lock()
+        """Held while the connection is used, during which no thread may fork."""
         self.connection = open_database(path)
         self.applier = Applier(
             self.connection,
@@ -84,29 +94,28 @@ class InProcessCluster:
 
     @classmethod
     def of(cls, path: str) -> InProcessCluster:
-        """Return the cluster of a test database. A forked child gets its own."""
+        """Return the cluster of a test database."""
         path = _absolute(path)
-        key = os.getpid(), path
         with cls._lock:
             if path not in cls._allowed:
                 raise ClusterUnavailable(
                     f"{path} is not a test database of this process; "
                     "what is written to it must go through its node."
                 )
-            if key not in cls._all:
-                cls._all[key] = cls(path)
-            return cls._all[key]
+            if path not in cls._all:
+                cls._all[path] = cls(path)
+            return cls._all[path]
 
     @classmethod
     def close(cls, path: str, *, forget: bool = False) -> bool:
         """Close this process's cluster of the file. Return whether the file was a test database."""
         path = _absolute(path)
         with cls._lock:
-            cluster = cls._all.pop((os.getpid(), path), None)
+            cluster = cls._all.pop(path, None)
             known = path in cls._allowed
             if forget:
                 cls._allowed.discard(path)
-        if cluster is not None:
+        if isinstance(cluster, cls):
             cluster.connection.close()
         return known
 
@@ -114,10 +123,14 @@ class InProcessCluster:
         """Return the cluster time, which counts on from the time that is stored in the database."""
         return self._time_ms + int((time.monotonic() - self._started) * 1000) + 1
 
+    def applied_index(self) -> int:
+        return self.applier.state.applied_index
+
     def _apply(self, command: bytes) -> Outcome:
         """Apply a command as the next entry."""
-        index = self.applier.state.applied_index + 1
-        (applied,) = self.applier.apply_batch([LogEntry(index, 1, self.time_ms(), command)])
+        index = self.applied_index() + 1
+        with self.in_use:
+            (applied,) = self.applier.apply_batch([LogEntry(index, 1, self.time_ms(), command)])
         assert applied.verdict is not None
         self.winners.note(index, command, applied.verdict)
         won = self.winners.find(index, applied.verdict)
@@ -130,6 +143,86 @@ class InProcessCluster:
         )
         proposal_id = proposal_ids.next()
         self.leader.propose(proposal_id, encode_command(Command(proposal_id, 0, nothing)))
+
+    def forget_changes(self) -> None:
+        """Delete the recorded changes and their watchers."""
+        with self.in_use:
+            if has_table(self.connection, EVENT):
+                self.connection.execute(f"DELETE FROM {EVENT}")
+                self.connection.execute(f"DELETE FROM {SUBSCRIPTION} WHERE reader = ?", (WATCHERS,))
+
+
+class _OfParent:
+    """In a forked child, stands for a cluster of the parent, or for its leader or a method."""
+
+    def __init__(self, parent: forks.Parent, path: str, name: str = "") -> None:
+        self.parent, self.path, self._name = parent, path, name
+
+    def __getattr__(self, name: str) -> _OfParent:
+        found = _OfParent(self.parent, self.path, f"{self._name}.{name}".lstrip("."))
+        setattr(self, name, found)
+        return found
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.parent.call(self.path, self._name, args, kwargs)
+
+
+@contextmanager
+def _answering() -> Iterator[Callable[..., Any]]:
+    """Answer one thread of a child, and end its locks when it is gone."""
+    tokens: set[tuple[InProcessLeader, bytes]] = set()
+
+    def answer(path: str, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        cluster = InProcessCluster.of(path)
+        if name == "leader.lock":
+            tokens.add((cluster.leader, args[0].proposal_id))
+        return attrgetter(name)(cluster)(*args, **kwargs)
+
+    try:
+        yield answer
+    finally:
+        for leader, token in tokens:
+            leader.unlock(token, keep_rows=False)
+
+
+class _Forking:
+    """Leaves this process's clusters to the parent when it forks."""
+
+    def before(self) -> None:
+        InProcessCluster._lock.acquire()
+        self._locks = ExitStack()
+        self._locks.callback(InProcessCluster._lock.release)
+        self._own = [each for each in InProcessCluster._all.values() if type(each) is not _OfParent]
+        for cluster in self._own:
+            self._locks.enter_context(cluster.in_use)
+        self._doors = socket.socketpair() if self._own else ()
+
+    def in_parent(self) -> None:
+        with self._locks:
+            if self._doors:
+                self._doors[1].close()
+                forks.serve(self._doors[0], _answering)
+
+    def in_child(self) -> None:
+        with self._locks:
+            for cluster in InProcessCluster._all.values():
+                if isinstance(cluster, _OfParent):
+                    cluster.parent.forget_lines()
+            if self._doors:
+                self._doors[0].close()
+                parent = forks.Parent(self._doors[1])
+                for cluster in self._own:
+                    # While it is open, SQLite takes the parent's locks on the file for the child's.
+                    cluster.connection.close()
+                    of_parent = cast("InProcessCluster", _OfParent(parent, cluster.path))
+                    InProcessCluster._all[cluster.path] = of_parent
+
+
+if hasattr(os, "register_at_fork"):
+    _forking = _Forking()
+    os.register_at_fork(
+        before=_forking.before, after_in_parent=_forking.in_parent, after_in_child=_forking.in_child
+    )
 
 
 def _absolute(path: str) -> str:
@@ -185,7 +278,7 @@ class InProcessClient:
             outcome = injection.apply_or_fail(
                 self._django.alias,
                 command,
-                applied_index=lambda: cluster.applier.state.applied_index,
+                applied_index=cluster.applied_index,
                 apply=lambda: cluster.leader.propose(
                     proposal_id, command, may_send_back=may_send_back
                 ),
@@ -204,14 +297,14 @@ class InProcessClient:
         if in_test_case(self._django.wrapper):
             connection = self._django.wrapper.connection
             return int(connection.execute(APPLIED_INDEX_SQL).fetchone()[0])
-        return self.cluster.applier.state.applied_index
+        return self.cluster.applied_index()
 
     def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
         """Ask for a lock, for which the threads of this process compete."""
         cluster = self.cluster
         self._tokens.add((cluster.leader, take.proposal_id))
         state = cluster.leader.lock(take, timeout_s)
-        state.index = cluster.applier.state.applied_index if state.index else 0
+        state.index = cluster.applied_index() if state.index else 0
         return state
 
     def keep(self, token: bytes) -> LockState:

@@ -21,9 +21,6 @@ from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
 from raftdjango.backends.sqlite3.capture.project_triggers import read_triggers
 from raftdjango.backends.sqlite3.replication import replication_of, substitutes
 from raftdjango.files.unix import may_be_alive
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.events import WATCHERS
-from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -155,10 +152,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         """Keep the changes and watchers of one test from reaching the next."""
         client = replication_of(self.connection).client
         if isinstance(client, _cluster().InProcessClient) and not self.connection.in_atomic_block:
-            database = client.cluster.connection
-            if has_table(database, EVENT):
-                database.execute(f"DELETE FROM {EVENT}")
-                database.execute(f"DELETE FROM {SUBSCRIPTION} WHERE reader = ?", (WATCHERS,))
+            client.cluster.forget_changes()
 
     # -- parallel runs --------------------------------------------------------------------------
 

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
+from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, register
-from django.db import router
+from django.db import connections, router
 
 from raftdjango import conf
 from raftdjango.checks.lenient_settings import database_file
@@ -24,7 +25,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from django.apps import AppConfig
+    from django.db.backends.base.base import BaseDatabaseWrapper
+    from django.db.models import Model
 
+SQLITE_MIN = (3, 34)
+"""The lowest version on which the tests run."""
 ONLY_AT_RUN_TIME = "A raftnode and its workers need it, not the checks."
 
 
@@ -32,9 +37,20 @@ ONLY_AT_RUN_TIME = "A raftnode and its workers need it, not the checks."
 def check_databases(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Check the names of the database files, and the models (E021-E025, W021, W022)."""
+    """Check SQLite, the files and the models (E021-E025, E035, E036, W021, W022, W035)."""
     with inside(next(iter(all_shards()), None)):  # One shard stands for all.
-        return [*_check_files(), *_check_models()]
+        return [*_check_sqlite(), *_check_files(), *_check_reset_db(), *_check_models()]
+
+
+def _check_sqlite() -> Iterator[CheckMessage]:
+    if conf.replicated_aliases() and sqlite3.sqlite_version_info < SQLITE_MIN:
+        lowest = ".".join(map(str, SQLITE_MIN))
+        yield error(
+            "E035",
+            f"This Python has SQLite {sqlite3.sqlite_version}, and a replicated database needs "
+            f"{lowest} or newer.",
+            "Upgrade the system's SQLite, or use a Python that brings a newer one.",
+        )
 
 
 def _check_files() -> Iterator[CheckMessage]:
@@ -63,6 +79,18 @@ def _check_files() -> Iterator[CheckMessage]:
                 yield warning("W022", missing, ONLY_AT_RUN_TIME)
             elif missing:
                 yield warning("W021", missing, ONLY_AT_RUN_TIME)
+
+
+def _check_reset_db() -> Iterator[CheckMessage]:
+    """Without this setting, that command refuses the engine by itself."""
+    name = "DJANGO_EXTENSIONS_RESET_DB_SQLITE_ENGINES"
+    if conf.ENGINE in getattr(settings, name, ()) and conf.replicated_aliases():
+        yield warning(
+            "W035",
+            "reset_db of django-extensions does not reset a replicated database: it deletes the "
+            "file, which the raftnode makes again with all its rows.",
+            f"Take {conf.ENGINE!r} out of {name}. To delete all rows: manage.py flush",
+        )
 
 
 @register("raftdjango")
@@ -100,6 +128,8 @@ def _check_models() -> Iterator[CheckMessage]:
                 obj=model,
                 id="raftdjango.E025",
             )
+        if home in replicated:
+            yield from _check_geometry(model, home)
         for field in model._meta.local_fields:
             target = field.related_model if field.remote_field else None
             if not isinstance(target, type) or not getattr(field, "db_constraint", False):
@@ -116,3 +146,26 @@ def _check_models() -> Iterator[CheckMessage]:
                     obj=field,
                     id="raftdjango.E024",
                 )
+
+
+def _check_geometry(model: type[Model], alias: str) -> Iterator[CheckMessage]:
+    # GeoDjango's fields are told by an attribute, because importing their class needs GDAL.
+    fields = [each for each in model._meta.local_fields if hasattr(each, "geom_type")]
+    if fields and _belongs_on(model, connections[alias]):
+        for field in fields:
+            yield Error(
+                f"{model._meta.label}.{field.name} is a field of GeoDjango, and the replicated "
+                f"database {alias!r} has no SpatiaLite.",
+                hint="Route the model to a database that is not replicated, or store the "
+                "coordinates in FloatFields or a JSONField.",
+                obj=field,
+                id="raftdjango.E036",
+            )
+
+
+def _belongs_on(model: type[Model], connection: BaseDatabaseWrapper) -> bool:
+    """Return False for a model that says itself that it is for other kinds of database."""
+    options = model._meta
+    return options.required_db_vendor in {None, connection.vendor} and all(
+        getattr(connection.features, name, False) for name in options.required_db_features
+    )

@@ -8,6 +8,7 @@ is detached from the worker, because other workers come to use it, too.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import sqlite3
 import subprocess
@@ -48,6 +49,8 @@ from raftdjango.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
+
+logger = logging.getLogger("raftdjango.client")
 
 ORDER_VARIABLE = "RAFTDJANGO_ON_DEMAND"
 """The environment variable that tells the node what to serve. Other users can read arguments."""
@@ -99,6 +102,14 @@ class Starter:
         That is so if the file was deleted, or after a power cut while a node ran.
         """
         if is_nearly_empty(database) and awaits_its_data(self._folder, database):
+            if not database.exists():  # A developer deletes it to begin anew.
+                logger.warning(
+                    "The database file %s is gone. The raftnode makes it again, with all its rows, "
+                    "from %s. To begin with nothing, delete that folder together with the files of "
+                    "all replicated databases. To delete only the rows: manage.py flush",
+                    database,
+                    self._folder,
+                )
             self.start()
         elif read_report(self._folder).phase in {"serving", "stopping"} and self.is_idle():
             # Reads go on if the start fails, and the next write reports the reason.

@@ -224,6 +224,23 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
     assert not project.data_dir.exists()
 
 
+def test_a_developer_who_deletes_the_file_is_told_why_its_rows_are_back(project: Project) -> None:
+    def delete_the_file() -> None:
+        claim(project.data_dir).release()
+        for file in project.folder.glob("db.sqlite3*"):
+            file.unlink()
+
+    user = project.user()
+    assert user.call("create_table() or write() or connections.close_all()") is None
+    delete_the_file()
+    assert user.call("count()") == 1
+    user.call("connections.close_all()")
+    delete_the_file()
+    shutil.rmtree(project.data_dir)
+    assert user.call("create_table() or count()") == 0
+    assert user.communicate()[1].count("To begin with nothing, delete that folder") == 1
+
+
 def test_a_backup_after_a_power_cut_has_all_writes(project: Project) -> None:
     user, older, backup = project.user(), project.folder / "older", project.folder / "backup"
     user.call("create_table()")

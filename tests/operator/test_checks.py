@@ -244,6 +244,42 @@ class TestDatabases:
         with override_settings(DATABASES={"default": replicated()}):
             assert [m.id for m in self.messages_about([Mine])] == ["raftdjango.E025"]
 
+    @isolate_apps("tests.operator")
+    def test_geodjango_needs_another_database(self, settings: Any) -> None:
+        class PointField(models.Field):  # GeoDjango's own cannot be imported without GDAL.
+            geom_type = "POINT"
+
+        class Shop(models.Model):
+            place = PointField()
+
+            class Meta:
+                app_label = "operator"
+
+        class OnlyWithGis(models.Model):
+            place = PointField()
+
+            class Meta:
+                app_label, required_db_features = "operator", ["gis_enabled"]
+
+        with override_settings(DATABASES={"default": replicated()}):
+            (message,) = self.messages_about([Shop, OnlyWithGis])
+        assert (message.id, message.obj) == ("raftdjango.E036", Shop.place.field)
+        settings.DATABASE_ROUTERS = ["raftdjango.routers.ReplicatedRouter"]
+        plain = {"ENGINE": "django.contrib.gis.db.backends.spatialite", "NAME": "plain"}
+        with override_settings(DATABASES={"default": plain, "shared": replicated()}):
+            assert self.messages_about([Shop]) == []
+
+    @pytest.mark.parametrize(("minor", "ids"), [(33, ["raftdjango.E035"]), (34, [])])
+    def test_an_old_sqlite_is_named(self, monkeypatch: Any, minor: int, ids: list[str]) -> None:
+        monkeypatch.setattr("sqlite3.sqlite_version_info", (3, minor, 0))
+        with override_settings(DATABASES={"default": replicated()}):
+            assert [m.id for m in self.messages_about([])] == ids
+
+    def test_reset_db_is_said_to_reset_nothing(self, settings: Any) -> None:
+        settings.DJANGO_EXTENSIONS_RESET_DB_SQLITE_ENGINES = [conf.ENGINE]
+        with override_settings(DATABASES={"default": replicated()}):
+            assert [m.id for m in self.messages_about([])] == ["raftdjango.W035"]
+
     @staticmethod
     def messages_about(shown: list[Any]) -> list[CheckMessage]:
         from unittest import mock

@@ -24,16 +24,16 @@ HAS_RETURNING = sqlite3.sqlite_version_info >= (3, 35, 5)
 
 def insert_row(cursor: sqlite3.Cursor, sql: TableSql, insert: BlindInsertSql, values: Row) -> Row:
     """Insert one row, and return the columns that `insert` asks for."""
-    row: Row
     if HAS_RETURNING:
-        (row,) = cursor.execute(f"{insert.sql} RETURNING {insert.returned}", values).fetchall()
-        return row
-    key = sql.table.key_of(sql.pad_row(insert.columns, values))
-    cursor.execute(insert.sql, values)
-    if key == (None,):  # SQLite has chosen it.
-        key = (cursor.lastrowid,)
-    (row,) = cursor.execute(sql.select_one(insert.returned), key).fetchall()
-    return row
+        cursor.execute(f"{insert.sql} RETURNING {insert.returned}", values)
+    else:
+        key = sql.table.key_of(sql.pad_row(insert.columns, values))
+        cursor.execute(insert.sql, values)
+        if key == (None,):  # SQLite has chosen it.
+            key = (cursor.lastrowid,)
+        cursor.execute(sql.select_one(insert.returned), key)
+    rows: list[Row] = cursor.fetchall()
+    return rows[0]
 
 
 def insert_from(

@@ -123,7 +123,7 @@ class StoredFile(File):  # type: ignore[type-arg]
         self._binary.seek(position)
         return size
 
-    def open(
+    def open(  # type: ignore[override]  # There is no descriptor for `closefd` or `opener`.
         self,
         mode: str | None = None,
         buffering: int = -1,
@@ -164,7 +164,7 @@ class StoredFile(File):  # type: ignore[type-arg]
         return self._unsaved is not None and self._unsaved.detach() is not None
 
 
-def _report(name: str, process: int) -> None:
+def _report(name: str | None, process: int) -> None:
     """Say that a draft is lost.
 
     It is not saved now: it may be half written, and the garbage collector may have interrupted a

@@ -192,7 +192,9 @@ class _Forking:
         InProcessCluster._lock.acquire()
         self._locks = ExitStack()
         self._locks.callback(InProcessCluster._lock.release)
-        self._own = [each for each in InProcessCluster._all.values() if type(each) is not _OfParent]
+        self._own = [
+            each for each in InProcessCluster._all.values() if not isinstance(each, _OfParent)
+        ]
         for cluster in self._own:
             self._locks.enter_context(cluster.in_use)
         self._doors = socket.socketpair() if self._own else ()

@@ -39,6 +39,7 @@ def _answer(line: Connection, answering: Answering) -> None:
     with line, answering() as answer, suppress(EOFError, OSError):
         while True:
             request = line.recv()
+            result: tuple[Any, Exception | None]
             try:
                 result = answer(*request), None
             except Exception as error:

@@ -6,6 +6,7 @@ SEED ?= 1
 PY := $(VENV)/bin/python
 DEV := $(VENV)/.dev
 LOWEST := .venv-lowest
+OLD_SQLITE := .cache/sqlite-3.34
 # PORT counts on the command line only, since many environments have one that means something else.
 PORT_OPTION = $(if $(filter command,$(origin PORT)),--base-port $(PORT))
 
@@ -37,6 +38,9 @@ $(LOWEST)/.lowest: pyproject.toml tests/lowest.py
 		eventlet gevent hypothesis pytest pytest-django pytest-timeout pytest-xdist redis
 	@touch $@
 
+$(OLD_SQLITE):
+	micromamba create -y -q -p $(abspath $@) -c conda-forge --no-deps $(subst -,=,$(@F))
+
 demo: $(VENV)/.demo ## Run three nodes and the booking site until Ctrl-C (PORT=7000)
 	@$(PY) manage.py demo $(PORT_OPTION) $(ARGS)
 demo-stop: ## Stop a demo that was left running
@@ -61,6 +65,12 @@ test-lowest: $(LOWEST)/.lowest ## Run Celery's tests and a short suite with the 
 		tests/cluster/green_threads.py tests/operator/test_raftcerts.py \
 		tests/cluster/test_everyday.py::test_every_kind_of_write_on_every_node_shows_on_the_others \
 		$(addprefix tests/api/,test_endpoints.py test_http.py test_tls.py) $(ARGS)
+test-old-sqlite: $(DEV) $(OLD_SQLITE) ## Run the backend's tests on the lowest allowed SQLite
+	$(PY) -m tests.old_sqlite $(OLD_SQLITE)/lib/libsqlite3.so.0 -n 2 --dist loadfile \
+		-m 'not (needs or slow)' tests/backend tests/ops/test_history_terms.py tests/files/test_storage.py \
+		--ignore-glob='*/test_middleware*' --ignore-glob='*/test_consistency*' \
+		$(addprefix tests/applier/test_,change_where.py events.py foreign_keys.py operations.py) \
+		tests/cluster/test_everyday.py::test_every_kind_of_write_on_every_node_shows_on_the_others $(ARGS)
 test-django: $(DEV) ## Run those of Django's own tests that write (LABELS=...)
 	$(PY) -m tests.django_suite $(LABELS)
 test-django-live: $(DEV) ## Run Django's own tests on three nodes (LABELS=...)

@@ -70,6 +70,8 @@ def advice(programs: list[str]) -> list[str]:
 def all_advice() -> list[str]:
     """Return what this machine lacks for `make test-all`, as commands."""
     steps = advice([each for each in DEBIAN_PACKAGES | CONDA_PACKAGES if not which(each)])
+    if not which("micromamba"):
+        steps.append("# Install micromamba, with which `make` gets the lowest allowed SQLite.")
     if which("git") and not _succeeds("git", "cat-file", "-e", f"{FIRST_RELEASE}^{{commit}}"):
         steps.append("git fetch --unshallow   # Tests of upgrades run the earlier releases.")
     if os.geteuid():

@@ -14,8 +14,12 @@ Lane = dict[str, str]
 """The names and commands of stages that run one after the other."""
 
 
+def _seeds(seed: int) -> str:
+    return f"--randomly-seed={seed} --hypothesis-seed={seed}"
+
+
 def _pytest(seed: int, python: str = PYTHON) -> str:
-    return f"{python} -m pytest --durations=15 --randomly-seed={seed} --hypothesis-seed={seed}"
+    return f"{python} -m pytest --durations=15 {_seeds(seed)}"
 
 
 def basic(seed: int) -> list[Lane]:
@@ -42,6 +46,7 @@ def further(seed: int) -> list[Lane]:
             "third-party": f"{PYTHON} -m tests.third_party brief",
         },
         {"lowest-versions": f"make test-lowest PYTHON={PYTHON}"},
+        {"old-sqlite": f"make test-old-sqlite ARGS='{_seeds(seed)}'"},
         {"two-hours": f"{PYTHON} -m tests.tasks.two_hours --minutes 25 --between-s 4"},
         {"django-unverified": f"{PYTHON} -m tests.django_suite --unverified {unverified}"},
     ]

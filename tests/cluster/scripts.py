@@ -122,7 +122,9 @@ def balances(prefix: str = "") -> list[int]:
 
 def tour(prefix: str) -> None:
     """Every kind of write that the ORM has, once."""
-    tags = Tag.objects.bulk_create([Tag(name=f"{prefix}-{n}") for n in range(5)])
+    names = [f"{prefix}-{n}" for n in range(5)]
+    Tag.objects.bulk_create([Tag(name=name) for name in names])
+    tags = list(Tag.objects.filter(name__in=names).order_by("name"))  # Old SQLite tells no keys.
     for tag in tags:
         tag.name += "!"
     Tag.objects.bulk_update(tags, ["name"])

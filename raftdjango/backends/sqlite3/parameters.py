@@ -6,12 +6,14 @@ import os
 import pickle
 import tempfile
 import weakref
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.sql.tokenizer import TokenKind, tokenize
 from raftdjango.sql.values import STORAGE_TYPES, adapt_row, size_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 VALUE_BYTES = 32
 """About so much memory is needed for a parameter, besides the content of a text or blob."""
@@ -28,6 +30,24 @@ def frozen(params: Any) -> Any:
             return tuple(params)
         return adapt_row(params)
     return params
+
+
+def positional(sql: str, params: Any, convert: Callable[..., str]) -> tuple[str, tuple[Any, ...]]:
+    """Return an executed statement as an entry carries it: with `?`, and a row of values.
+
+    `convert` is the cursor's `convert_query`.
+    """
+    if params is None:
+        return sql, ()
+    if not isinstance(params, Mapping):
+        return convert(sql), adapt_row(params)
+    sql, parts, values, end = convert(sql, param_names=list(params)), [], [], 0
+    for token in tokenize(sql):
+        if token.kind is TokenKind.PARAMETER:
+            parts.append(sql[end : token.start])
+            values.append(params[token.text[1:]])
+            end = token.end
+    return "?".join([*parts, sql[end:]]), adapt_row(values)
 
 
 def memory_of(params: Any) -> int:

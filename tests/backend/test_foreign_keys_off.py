@@ -10,6 +10,21 @@ from tests.backend.helpers import elsewhere, entries, only, raw
 from tests.backend.models import Account, Booking
 
 
+class TestOrphan(TransactionTestCase):
+    def test_it_may_keep_its_missing_parent_but_not_get_another(self) -> None:
+        with connection.constraint_checks_disabled():
+            orphan = Booking.objects.create(account_id=404, amount=1)
+        for save in (orphan.save, transaction.atomic(orphan.save)):
+            orphan.account_id, orphan.amount = 404, orphan.amount + 1
+            save()
+            orphan.account_id = 405
+            with pytest.raises(IntegrityError):
+                save()
+        assert raw("SELECT account_id, amount FROM backend_booking") == [(404, 3)]
+        with pytest.raises(IntegrityError, match="404"):
+            connection.check_constraints()
+
+
 class TestDeferred(TransactionTestCase):
     """`PRAGMA defer_foreign_keys` is the transaction's: one that begins again has it as well."""
 

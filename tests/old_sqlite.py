@@ -64,6 +64,9 @@ LEFT_OUT = {
         "test_columns_that_the_database_fills_come_back",
         "test_the_time_of_the_database_travels_as_a_value",
     ],
+    "RENAME COLUMN damages the generated column of another table: raftdjango.W036": [
+        "test_a_renamed_table_keeps_its_triggers",
+    ],
     "serialize() would run in the newer library": ["test_the_connection_stays_at_its_database"],
 }
 """Parts of the names of tests, by reason."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,7 +37,7 @@ ONLY_AT_RUN_TIME = "A raftnode and its workers need it, not the checks."
 def check_databases(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Check SQLite, the files and the models (E021-E025, E035, E036, W021, W022, W035)."""
+    """Check SQLite, files and models (E021-E025, E035, E036, W021, W022, W035, W036)."""
     with inside(next(iter(all_shards()), None)):  # One shard stands for all.
         return [*_check_sqlite(), *_check_files(), *_check_reset_db(), *_check_models()]
 
@@ -130,6 +130,7 @@ def _check_models() -> Iterator[CheckMessage]:
             )
         if home in replicated:
             yield from _check_geometry(model, home)
+            yield from _check_generated(model)
         for field in model._meta.local_fields:
             target = field.related_model if field.remote_field else None
             if not isinstance(target, type) or not getattr(field, "db_constraint", False):
@@ -146,6 +147,31 @@ def _check_models() -> Iterator[CheckMessage]:
                     obj=field,
                     id="raftdjango.E024",
                 )
+
+
+def _check_generated(model: type[Model]) -> Iterator[CheckMessage]:
+    for field in model._meta.local_fields:
+        if getattr(field, "generated", False) and _renames_in_other_tables():
+            yield warning(
+                "W036",
+                f"SQLite {sqlite3.sqlite_version} can damage {model._meta.label}.{field.name}: "
+                "when a column of another table is renamed, it may put the new name into this "
+                "field's expression, and then computes wrong values.",
+                "Upgrade SQLite on all machines before a migration renames a column. A field "
+                "that keeps its old name as db_column renames none.",
+            )
+
+
+def _renames_in_other_tables() -> bool:
+    """Return whether SQLite has this bug. Distributions mend bugs without changing the version."""
+    with suppress(sqlite3.Error), closing(sqlite3.connect(":memory:")) as probe:
+        probe.executescript(
+            'CREATE TABLE t (a, b AS ("a")); CREATE TABLE u (c); ALTER TABLE u RENAME c TO wrong'
+        )
+        return (
+            "wrong" in probe.execute("SELECT sql FROM sqlite_master WHERE name = 't'").fetchone()[0]
+        )
+    return False
 
 
 def _check_geometry(model: type[Model], alias: str) -> Iterator[CheckMessage]:

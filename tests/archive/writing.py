@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import io
 import sqlite3
+import tempfile
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from raftdjango.applier import Applier, Gate, LogEntry, open_database
 from raftdjango.archive import Archive, Piece, Timeline, pieces
@@ -15,9 +16,6 @@ from raftdjango.entries import Barrier, Body, Command, FormCluster, RaiseLevel, 
 from raftdjango.entries.commands import LEVEL
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.files.places import Folder, Place
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CLUSTER_ID = bytes(range(16))
 START_MS = 1_800_000_000_000
@@ -104,9 +102,11 @@ class ArchivedDatabase:
 
     def base(self) -> Piece:
         """Write the database as it is now as a base."""
-        with closing(sqlite3.connect(":memory:")) as copy:
-            self.connection.backup(copy)
-            data = io.BytesIO(copy.serialize())
+        with tempfile.TemporaryDirectory() as folder:  # Old SQLite has no serialize().
+            with closing(sqlite3.connect(file := Path(folder, "base"))) as copy:
+                copy.execute("PRAGMA synchronous = OFF")
+                self.connection.backup(copy)
+            data = io.BytesIO(file.read_bytes())
         return write_base(self.timeline, data, io.BytesIO(), entry=self.last, machine="n1")
 
     def idle(self, seconds: float) -> None:

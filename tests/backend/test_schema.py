@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
+
 import pytest
 from django.core.management import call_command
 from django.db import IntegrityError, connection, migrations, models, transaction
@@ -10,11 +13,23 @@ from django.db.migrations.state import ProjectState
 from django.test import TransactionTestCase
 from django.test.utils import isolate_apps
 
+from raftdjango.checks import check_databases
 from raftdjango.entries import Insert, Statement
 from raftdjango.exceptions import NotReplicable, TransactionConflict
 from tests.backend.blind_support import overtake
 from tests.backend.helpers import elsewhere, entries, far_key, kinds, raw
 from tests.backend.models import Account
+
+
+def test_a_check_warns_if_sqlite_renames_columns_in_the_wrong_table() -> None:
+    with closing(sqlite3.connect(":memory:")) as stock:
+        stock.executescript(
+            'CREATE TABLE reading (id, number, doubled AS ("number" * 2)); CREATE TABLE log (id, name);'
+            "ALTER TABLE log RENAME name TO who; INSERT INTO reading VALUES (1, 2)"
+        )
+        is_damaged = stock.execute("SELECT doubled FROM reading").fetchall() != [(4,)]
+    warned = [each.msg for each in check_databases() if each.id == "raftdjango.W036"]
+    assert any("Reading.doubled" in message for message in warned) == is_damaged
 
 
 class Made(migrations.Migration):

@@ -102,6 +102,17 @@ class TestTableOfItsOwn(ProjectTriggers):
         raw("DELETE FROM found WHERE rowid = 2")
         assert rows_elsewhere(sql) == [(3,), (4,)]
 
+    def test_written_with_named_parameters(self) -> None:
+        insert = "INSERT INTO found (rowid, name) VALUES (%(id)s, %(b)s || ' :b %% ' || %(b)s)"
+        with connection.cursor() as cursor:
+            cursor.execute(insert, {"b": "a", "id": 1, "unused": None})
+            cursor.executemany(insert, [{"id": 2, "b": "b"}, {"b": "c", "id": 3}])
+            cursor.execute("UPDATE found SET name = $to WHERE rowid = :id", {"id": 3, "to": "d"})
+            cursor.execute("CREATE INDEX named ON backend_account (name)", {})
+            cursor.execute("DROP INDEX named", {})
+        rows = rows_elsewhere("SELECT rowid, name FROM found")
+        assert rows == [(1, "a :b % a"), (2, "b :b % b"), (3, "d")]
+
     def test_written_by_a_model(self) -> None:
         class Found(models.Model):
             rowid = models.IntegerField(primary_key=True)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
 from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, StatementAnswer
-from raftdjango.backends.sqlite3.parameters import frozen, frozen_sets
+from raftdjango.backends.sqlite3.parameters import frozen, frozen_sets, positional
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind, parse
 
@@ -188,15 +188,9 @@ class ReplicatedCursor(SQLiteCursorWrapper):
         """Return a digest of the last query's rows. Call this before any of them is fetched."""
         return None if self.rows is None else ResultDigest(self.rows)
 
-    def driver_sql(self, query: str, params: Any) -> str:
-        """Return the SQL for an entry, with SQLite's positional placeholders."""
-        if params is None:
-            return query
-        if isinstance(params, Mapping):
-            raise NotReplicable(
-                "Not replicable: a statement that travels as such takes positional parameters."
-            )
-        return str(self.convert_query(query))
+    def for_entry(self, query: str, params: Any) -> tuple[str, tuple[Any, ...]]:
+        """Return the SQL and the values of one execution, with positional placeholders."""
+        return positional(query, params, self.convert_query)
 
     def fetchone(self) -> Any:
         if self.rows is None:

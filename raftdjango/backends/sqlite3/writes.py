@@ -12,7 +12,6 @@ from raftdjango.backends.sqlite3.planner import Executed, Place
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind
 from raftdjango.sql.pinning import unpinnable
-from raftdjango.sql.values import adapt_row
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -44,7 +43,6 @@ def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
         sql = capture.replicable_trigger(sql)
     elif reason := unpinnable(sql) or local.connection.only_here(sql):
         raise NotReplicable(f"Not replicable: {reason}. The statement was: {sql}")
-    driver_sql = given.cursor.driver_sql(sql, given.params)
     capture.prepare_triggers_for_statement()
     capture.drop_triggers()
     local.allow_spill()
@@ -68,7 +66,7 @@ def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
         capture.schema_changed()
         # An executemany() that fails keeps what it has done, unless SQLite has rolled everything back.
         for params in done if local.connection.in_transaction else ():
-            journal.note_statement(capture, driver_sql, adapt_row(params or ()), pins)
+            journal.note_statement(capture, *given.cursor.for_entry(sql, params), pins)
 
 
 def _run_whole(local: LocalTransaction, statement: UserStatement) -> None:

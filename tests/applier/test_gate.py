@@ -87,7 +87,7 @@ def test_an_error_that_nobody_foresaw_is_the_fault_of_its_entry(replica):
         SCHEMA, "CREATE TRIGGER i BEFORE INSERT ON t WHEN NEW.v BEGIN SELECT RAISE(IGNORE); END"
     )
     ignored = node.command(BlindInsert(T, (0, 1), (2, 1), returning=(1,)))
-    with pytest.raises(EnvironmentFault, match="ValueError") as caught:
+    with pytest.raises(EnvironmentFault, match="IndexError") as caught:
         node.batch([*inserts(node, 1), ignored, *inserts(node, 3)])
     assert is_of_the_entry(caught.value)
     assert (keys(node), node.applier.current[0]) == ([1], node.state.applied_index + 1)

@@ -12,7 +12,7 @@ TESTED = (
         4,
         "term and vote go with the segments that held them",
         "storage/wal.py",
-        "base = Base(meta, first_index, segment, header.chain, self._hard_state)\n",
+        "base = Base(meta, first_index, segment, header.chain, self._framed_state)\n",
         "base = Base(meta, first_index, segment, header.chain, HardState())\n",
         *_CONFORMANCE,
     ),

@@ -15,7 +15,7 @@ from tests.sim.run import run
 SEEDS = int(os.environ.get("RAFT_SIM_SEEDS", "160"))
 RARE_SEEDS = (228,)
 """Under these happens what is too rare for the first 160."""
-RECORDED_SEEDS = (11, 24, 37)
+RECORDED_SEEDS = (1, 24, 37)
 RECORDED = (
     "conflicting suffix replaced",
     "crash between log and state machine",

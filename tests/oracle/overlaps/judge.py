@@ -73,7 +73,10 @@ class Judge:
         # A read may be older than its time says: it came before the commits that it does not show.
         read_at = min(self._overwritten_at(program, alias), default=math.inf)
         with closing(self._connect()) as own, closing(self._connect()) as other:
-            for step in steps_of(program, alias):
+            for done in steps_of(program, alias):
+                # A query for update must not give old rows, so it fails where a write would.
+                is_write = done.get("failed") and done["action"] in LOCKS
+                step = done | {"action": "write", "value": ""} if is_write else done
                 is_read = step["action"] != "write" and self._mode != "IMMEDIATE"
                 at = min(step["ended"], read_at) if is_read else step["ended"]
                 while others and others[0][-1]["began"] < at:

@@ -168,16 +168,24 @@ def read_copy(alias: str, copy: Path | None, path: Path, progress: Progress) -> 
     return ""
 
 
-def make_database(alias: str, source: Path, folder: Path, progress: Progress) -> Path:
-    """Return a new cluster's database with the rows of `source`, and nothing else of it."""
+def make_database(
+    alias: str, source: Path, folder: Path, progress: Progress, *, is_same_site: bool = False
+) -> Path:
+    """Return a new cluster's database with the rows of `source`, and nothing else of it.
+
+    Only the same site goes on with the work that was under way, such as the outbox's tasks.
+    """
     prepared, new = folder / "prepared", folder / f"{group_of(alias)}.sqlite3"
     prepare_file(source, prepared, alias, progress)
     connections[alias].close()
     check_is_of_shard(alias, prepared)
     if alias == KEYS_ALIAS:
         check_has_shards(prepared)
-    with editing_copy(prepared) as copy:
-        copy.executescript("".join(f"DELETE FROM {t};" for t in UNDER_WAY if has_table(copy, t)))
+    if not is_same_site:
+        with editing_copy(prepared) as copy:
+            copy.executescript(
+                "".join(f"DELETE FROM {t};" for t in UNDER_WAY if has_table(copy, t))
+            )
     with closing(sqlite3.connect(":memory:")) as pages:
         make_cluster_database(new, prepared, pages, group_of(alias))
     remove_database(prepared)

@@ -2,30 +2,15 @@
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
-from typing import TYPE_CHECKING
-
-from django.db import connections
 from django.utils.translation import gettext
 
-from raftdjango.applier import remove_database
 from raftdjango.client.local_database import has_project_tables, local_state
-from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.conf import database_path, get_settings, replicated_aliases
 from raftdjango.node.data_dir import cluster_ids
 from raftdjango.node.link.whereabouts import BEING_CLONED, why_copy
 from raftdjango.ops import clone
-from raftdjango.ops.adopt import prepare_file
-from raftdjango.ops.adopt_in_place import make_cluster_database
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.shard_files import check_has_shards, check_is_of_shard
 from raftdjango.ops.status import Unreachable
-from raftdjango.shards.databases import KEYS_ALIAS
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from raftdjango.files.progress import Progress
 
 
 def is_empty_machine() -> bool:
@@ -51,17 +36,3 @@ def check_no_cluster_runs() -> None:
                 "data, run this command again then."
             )
         ) from refusal
-
-
-def make_database(alias: str, source: Path, folder: Path, progress: Progress) -> Path:
-    """Return a new cluster's database with all rows of `source`. A clone would lose its outbox."""
-    prepared, new = folder / "prepared", folder / f"{group_of(alias)}.sqlite3"
-    prepare_file(source, prepared, alias, progress)
-    connections[alias].close()
-    check_is_of_shard(alias, prepared)
-    if alias == KEYS_ALIAS:
-        check_has_shards(prepared)
-    with closing(sqlite3.connect(":memory:")) as pages:
-        make_cluster_database(new, prepared, pages, group_of(alias))
-    remove_database(prepared)
-    return new

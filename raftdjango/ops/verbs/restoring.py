@@ -143,7 +143,9 @@ class Restore(FileOperation):
                 self.result[alias] = part.result = {"index": None}
                 dialog.say(f"Database {alias}:")
                 with self._naming(alias), part._source() as source:
-                    new[alias] = empty_machine.make_database(alias, source, folder, checking)
+                    new[alias] = clone.make_database(
+                        alias, source, folder, checking, is_same_site=True
+                    )
                 changes = preview(Path(":memory:"), new[alias])
                 part.result.update(tables=[each._asdict() for each in changes], away=[], undo=None)
                 rows = sum(each.after or 0 for each in changes)

@@ -16,7 +16,7 @@ NAMES = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
 LIMIT_S = 30.0
 """How long a holder that keeps executing statements may keep others waiting."""
 READER_LIMIT_S = 1.0
-"""The same for one that has only read, and would keep nobody waiting on stock SQLite."""
+"""How long a holder that has only read may keep others waiting. On stock SQLite they would not."""
 
 
 class Mode(NamedTuple):

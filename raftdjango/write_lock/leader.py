@@ -76,6 +76,8 @@ class _Requester:
     """The number of the transaction's latest request."""
     answer: LockMessage | None = None
     """The answer to the latest request, or None while that request waits."""
+    is_told: bool = True
+    """Whether its node knows that the latest request has arrived."""
     lock_request: int = 0
     """The number of the transaction's latest request for the write lock."""
     name: str = ""
@@ -233,8 +235,8 @@ class LockKeeper:
         else:
             self._record_lock_request(requester, message)
             self._request_write_lock(token, wanted)
-        if requester.answer is None:
-            self._repeat_answer(token, requester)
+        # Most waits end before the next sweep, and then need no message of their own.
+        requester.is_told = False
 
     def _request_write_lock(self, token: bytes, wanted: Wanted) -> None:
         self._unlock(token)
@@ -300,6 +302,7 @@ class LockKeeper:
 
     def _repeat_answer(self, token: bytes, requester: _Requester) -> None:
         """Send the answer to the latest request again, or say for whom the request still waits."""
+        requester.is_told = True
         message = requester.answer or LockMessage(
             token=token, kind=LockMessage.WAITING, request=requester.request
         )
@@ -462,19 +465,24 @@ class LockKeeper:
             ):
                 self.timed_out += 1
                 self.rows.end(token)
+            elif not requester.is_told and requester.answer is None:
+                self._repeat_answer(token, requester)
         if self.holder is not None:
-            token, requester = self.holder, self._requesters[self.holder]
-            is_wanted = self._held_back or self._queue or now < self._paused_until
-            if (is_wanted or self._deferred) and now - self._granted_at >= requester.limit_s:
-                self.timed_out += 1
-                self._revoke(token)
-            elif is_wanted:
-                notice = LockMessage(token=token, kind=LockMessage.WANTED)
-                notice.holds_another = any(self._requesters[t].holds_another for t in self._queue)
-                self._send(requester.node_id, notice)
+            self._press_holder(self.holder, now)
         self._advance()
         for proposal_id in [
             each for each, since in self._held_back.items() if now - since >= HOLD_BACK_S
         ]:
             if self._held_back.pop(proposal_id, None) is not None:
                 self._host.send_back(proposal_id)
+
+    def _press_holder(self, token: bytes, now: float) -> None:
+        requester = self._requesters[token]
+        is_wanted = self._held_back or self._queue or now < self._paused_until
+        if (is_wanted or self._deferred) and now - self._granted_at >= requester.limit_s:
+            self.timed_out += 1
+            self._revoke(token)
+        elif is_wanted:
+            notice = LockMessage(token=token, kind=LockMessage.WANTED)
+            notice.holds_another = any(self._requesters[t].holds_another for t in self._queue)
+            self._send(requester.node_id, notice)

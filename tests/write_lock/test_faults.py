@@ -35,6 +35,20 @@ def test_a_lost_message_only_delays(cluster, n2, n3, kind):
     assert (len(lost), n3.has(b"second")) == (1, True)
 
 
+def test_a_short_wait_and_the_end_of_a_write_need_no_messages(cluster, n2, n3):
+    said = overhear(cluster)
+    for number in range(10):
+        first, second = b"first %d" % number, b"second %d" % number
+        n2.take(first)
+        n3.begin_taking(second)
+        cluster.pass_time(0.005)
+        n2.write(first)
+        n3.write(second)
+    kinds = [LockMessage.Kind.Name(item.kind) for item in said]
+    assert (kinds.count("GRANTED"), kinds.count("END"), is_idle(cluster)) == (20, 0, True)
+    assert kinds.count("WAITING") < 10
+
+
 def test_a_request_that_was_overtaken_by_its_end_is_given_back(cluster, n2):
     late = hold_back(cluster, lambda sender, to, item: is_lock_message(item, LockMessage.TAKE))
     n2.take(b"t")
@@ -155,6 +169,18 @@ def test_locks_outlive_the_leader_that_granted_them(cluster, n2, n3, keys):
     n2.write(b"t", 2)
     wait_until(lambda: n3.ends, "the write that was held back")
     assert applied(cluster) == [b"t", b"w"]
+
+
+def test_a_new_leader_hears_that_a_write_of_the_last_term_has_ended_its_lock(cluster, n2, n3):
+    n2.take(b"first")
+    n2.stop_applying()
+    n2.write(b"first")
+    cluster.kill("n1")
+    cluster.leader()
+    cluster.pass_time(GATHER_S)
+    assert not n3.take(b"second")
+    n2.apply_again()
+    assert n3.has(b"second")
 
 
 def test_rows_stay_locked_under_a_new_leader(cluster, n1, n2, n3):

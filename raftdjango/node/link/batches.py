@@ -17,7 +17,7 @@ import hashlib
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from raftcore.codec import decode_message, encode_message
 from raftcore.errors import Malformed
@@ -34,6 +34,13 @@ if TYPE_CHECKING:
 
 NEWER_MESSAGES = (ReadIndex, ReadIndexResponse)
 """The types of Raft messages that travel in `Batch.newer_raft`."""
+LISTS: dict[type, str] = {
+    pb.ForwardAnswer: "answers",
+    pb.LockMessage: "locks",
+    pb.StuckEntry: "stuck",
+    pb.Activity: "activity",
+}
+"""The repeated field of `Batch` for each type of item that travels as it is."""
 HEAD_BYTES = 4
 """The size of the length field at the start of a large batch."""
 PIECE_BYTES = 500 * 1024
@@ -50,11 +57,7 @@ def size_of(item: PeerItem) -> int:
         return ITEM_BYTES + ITEM_BYTES * len(item.entries) + data_bytes(item.entries)
     if isinstance(item, Forward):
         return ITEM_BYTES + len(item.command)
-    if isinstance(
-        item, (pb.MemberFacts, pb.MemberReport, pb.LockMessage, pb.StuckEntry, pb.Activity)
-    ):
-        return ITEM_BYTES + item.ByteSize()
-    return ITEM_BYTES
+    return ITEM_BYTES + (item.ByteSize() if isinstance(item, Message) else 0)
 
 
 def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.Batch:
@@ -63,22 +66,15 @@ def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.
     for item in items:
         if isinstance(item, Forward):
             batch.forwards.add(proposal_id=item.proposal_id, command=item.command)
-        elif isinstance(item, pb.ForwardAnswer):
-            batch.answers.append(item)
-        elif isinstance(item, pb.LockMessage):
-            batch.locks.append(item)
-        elif isinstance(item, pb.StuckEntry):
-            batch.stuck.append(item)
-        elif isinstance(item, pb.Activity):
-            batch.activity.append(item)
+        elif not isinstance(item, Message):
+            field = batch.newer_raft if type(item) in NEWER_MESSAGES else batch.raft
+            field.append(encode_message(item))
+        elif name := LISTS.get(type(item)):
+            getattr(batch, name).append(item)
         elif isinstance(item, pb.MemberFacts):
             batch.facts.CopyFrom(item)  # Later facts replace earlier ones.
         elif isinstance(item, pb.MemberReport):
             batch.report.CopyFrom(item)
-        else:
-            (batch.newer_raft if isinstance(item, NEWER_MESSAGES) else batch.raft).append(
-                encode_message(item)
-            )
     for node_id, url in bootstrap_nodes:
         batch.bootstrap_nodes.add(id=node_id, url=url)
     return batch

@@ -13,6 +13,7 @@ from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals.forwarded import Forwards
 from raftdjango.node.raft.proposals.leader import Intake
 from raftdjango.node.raft.proposals.pending import Proposals
+from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.placement import NotAppended, Placement
 from raftdjango.write_lock.node import Locks
 
@@ -38,7 +39,7 @@ class WritePath:
     ) -> None:
         """`overloaded` says whether too many entries wait for the log writer or the applier."""
         self._state, self._raft_loop = state, raft_loop
-        self.send_lock_message = self._send = state.transport.send
+        self._send, self._queue = state.transport.send, state.transport.queue
         self.held_up, self.now = database.held_up, state.now
         self.locks = Locks(self, election_timeout_s=state.settings.election_timeout_ms / 1000)
         self._intake = Intake(
@@ -78,7 +79,11 @@ class WritePath:
     def _forward(self, to: str, proposal_id: bytes, command: bytes) -> None:
         self._send(to, Forward(proposal_id=proposal_id, command=command))
 
-    # -- what `Locks` calls and reads, besides three attributes --------------------------------
+    # -- what `Locks` calls and reads, besides two attributes ----------------------------------
+
+    def send_lock_message(self, to: str, message: LockMessage) -> None:
+        """Send a message. A KEEP travels with the next, as the leader needs it only at READY."""
+        (self._queue if message.kind == LockMessage.KEEP else self._send)(to, message)
 
     def retry_held(self, proposal_id: bytes) -> None:
         """Try again to append a proposal that was held back for a lock."""

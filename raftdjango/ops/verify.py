@@ -6,21 +6,27 @@ One entry makes each member compute the digests of its tables when it applies th
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Compare
-from raftdjango.node.database.comparing import PEER_TIMEOUT_S, POLL_S, diverging_tables
+from raftdjango.files.progress import no_progress
+from raftdjango.node.database.comparing import POLL_S, Patience, diverging_tables, of_one_kind
 from raftdjango.node.link.calls import GetDigests
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.parallel import map_in_threads
-from raftdjango.ops.status import polling, wait_for_leader, wait_until_open
+from raftdjango.ops.status import wait_for_leader, wait_until_open
 
 if TYPE_CHECKING:
-    from raftdjango.node.database.comparing import Digests
+    from raftdjango.applier.digests import Digests
+    from raftdjango.files.progress import Progress
     from raftdjango.wire.status import MemberStatus
+
+PARTS = 1000
+"""The parts in which each member's progress is counted."""
 
 
 class MemberComparison(NamedTuple):
@@ -41,36 +47,51 @@ def begin_verify(alias: str, *, timeout_s: float, asked_by: str = "") -> int:
     return propose(alias, Compare())
 
 
-def compare_members(alias: str, *, timeout_s: float) -> tuple[int, list[MemberComparison]]:
+def compare_members(
+    alias: str, *, timeout_s: float, progress: Progress = no_progress
+) -> tuple[int, list[MemberComparison]]:
     """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)
-    status = wait_until_open(alias, timeout_s=timeout_s)
+    members = wait_until_open(alias, timeout_s=timeout_s)["members"]
     caller = Caller.of_machine(get_settings(), group_of(alias))
+    size = max((member.get("database_bytes") or 0 for member in members), default=0)
+    parts_done = {member["id"]: 0 for member in members}
+
+    def show(member: MemberStatus, done: int, total: int) -> None:
+        parts_done[member["id"]] = PARTS * done // max(total, 1)
+        progress(sum(parts_done.values()), PARTS * len(members))
 
     def ask(member: MemberStatus) -> Digests | str:
+        patience = Patience(size)
         try:
             with caller.member(member["id"], member["address"]) as node:
-                for _ in polling(PEER_TIMEOUT_S, POLL_S):
-                    if (digests := node.ask(GetDigests(index))) is not None:
-                        return digests
+                while (digests := patience.take(answer := node.ask(GetDigests(index)))) is None:
+                    show(member, answer.offset, answer.size)
+                    time.sleep(POLL_S)
+                return digests
         except OSError as error:
             return str(error)
-        return "it takes too long"
+        finally:
+            show(member, 1, 1)
 
-    members = status["members"]
-    responses = map_in_threads(ask, members)
+    answers = dict(zip(parts_done, map_in_threads(ask, members), strict=True))
+    return index, _judge(answers)
+
+
+def _judge(answers: dict[str, Digests | str]) -> list[MemberComparison]:
+    """Return each member's result, given its digests or the reason why it has given none."""
+    given = {node: each for node, each in answers.items() if not isinstance(each, str)}
+    try:
+        digests = dict(zip(given, of_one_kind(list(given.values())), strict=True))
+    except OSError as error:
+        return [MemberComparison(node, [], str(error)) for node in answers]
     comparisons = []
-    for position, (member, digests) in enumerate(zip(members, responses, strict=True)):
-        if isinstance(digests, str):
-            comparisons.append(MemberComparison(member["id"], [], digests))
+    for node, answer in answers.items():
+        if isinstance(answer, str):
+            comparisons.append(MemberComparison(node, [], answer))
             continue
-        others = [
-            each
-            for at, each in enumerate(responses)
-            if at != position and not isinstance(each, str)
-        ]
+        others = [each for other, each in digests.items() if other != node]
         # Without a majority any member may be the wrong one, so `suspect` reports them all.
-        comparisons.append(
-            MemberComparison(member["id"], diverging_tables(digests, others, suspect=True), "")
-        )
-    return index, comparisons
+        differing = diverging_tables(digests[node], others, suspect=True)
+        comparisons.append(MemberComparison(node, differing, ""))
+    return comparisons

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import checkpoints, staging
+from raftdjango.applier.digests import compared_tables
 from raftdjango.applier.outcomes import PRUNE_EVERY
 from raftdjango.entries import (
     BlindInsert,
@@ -29,7 +30,6 @@ from raftdjango.entries import (
 )
 from raftdjango.entries.locked_rows import written
 from raftdjango.node.database.applier_runner import apply_log
-from raftdjango.node.database.comparing import digests_of
 from tests.applier.replica import Replica
 from tests.ops.databases import stock_database
 
@@ -142,9 +142,9 @@ def test_a_restore_between_the_pieces_beats_the_transaction(tmp_path):
 def test_the_table_is_compared_only_where_it_exists():
     """A node of an earlier release has no digest of it, and would be outvoted."""
     node = Replica(SCHEMA)
-    assert "raftdjango_staged" not in digests_of(node.connection, lambda: None)
+    assert "raftdjango_staged" not in compared_tables(node.connection)
     node.do(Stage(0, ROWS))
-    assert "raftdjango_staged" in digests_of(node.connection, lambda: None)
+    assert "raftdjango_staged" in compared_tables(node.connection)
 
 
 def test_a_thread_makes_the_checkpoint(tmp_path):

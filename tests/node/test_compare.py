@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,9 +15,18 @@ import pytest
 
 from raftcore.types import Role
 from raftdjango.applier import open_database
+from raftdjango.applier.digests import Digests, digests_of
 from raftdjango.entries import RESTORE_LEVEL
-from raftdjango.node.database import comparing
-from raftdjango.node.database.comparing import RETRY_S, digests_of, diverging_tables
+from raftdjango.node.database import comparing, examining
+from raftdjango.node.database.comparing import (
+    PEER_TIMEOUT_S,
+    RETRY_S,
+    Patience,
+    digests_at,
+    diverging_tables,
+    encode_digests,
+    of_one_kind,
+)
 from raftdjango.node.database.copies import Copies
 from raftdjango.node.database.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
 from raftdjango.node.link.calls import Declined, GetChunk, GetDigests
@@ -24,6 +34,7 @@ from raftdjango.node.link.roster import Roster
 from raftdjango.node.members.majority import HOUR_MS, MemberComparer
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.system_tables.members import MemberRow
+from raftdjango.wire.peer_pb2 import CopyPart
 from tests.node.loops import finish
 from tests.node.states import answer_calls, member_state
 from tests.simulated_nodes.clockwork import sleep
@@ -59,7 +70,7 @@ class Compared:
         self.now_ms = 1000
         with closing(open_database(folder / "db")) as connection:
             connection.execute("CREATE TABLE shop_item (name)")
-            self.digests = digests_of(connection, lambda: None)
+            self.digests = digests_of(connection)
         self._open()
 
     def _open(self) -> None:
@@ -88,13 +99,18 @@ class Compared:
         self.applier.on_foreign_write()
         sleep(0)
 
-    def compare(self, index: int, peers: str = "agree") -> None:
-        """Apply a `Compare` entry, at which the peers "agree", "differ" or "are down"."""
+    def compare(self, index: int, peers: str = "agree", **kinds: Any) -> None:
+        """Apply a `Compare` entry, at which the peers "agree", "differ" or "are down".
 
-        async def answer(name: str, call: GetDigests) -> dict[str, str]:
+        `kinds` are what they answer with instead of this node's own digests.
+        """
+
+        async def answer(name: str, call: GetDigests) -> CopyPart:
             if peers == "are down":
                 raise ConnectionRefusedError
-            return self.digests | ({"shop_item": "other"} if peers == "differ" else {})
+            other = {"shop_item": "other"} if peers == "differ" else {}
+            digests = self.digests._replace(**kinds)
+            return encode_digests(Digests(*(kind and kind | other for kind in digests)))
 
         answer_calls(self.state, answer)
         results = []
@@ -105,7 +121,7 @@ class Compared:
     def remove_peers(self) -> None:
         self.state.roster.set_members([MemberRow("n1", "http://n1", b"1")])
 
-    def told(self, index: int) -> dict[str, str] | None:
+    def told(self, index: int) -> CopyPart:
         """Return what a peer gets that asks for the digests as of an entry."""
         return finish(self.comparer.handlers()[GetDigests](GetDigests(index), None))
 
@@ -123,19 +139,75 @@ def node(loop, tmp_path: Path):
     return lambda **settings: Compared(tmp_path, **settings)
 
 
-def test_texts_that_are_no_utf8_are_compared() -> None:
-    def digests(text: str) -> Any:
-        with closing(sqlite3.connect(":memory:")) as connection:
-            connection.execute(f"CREATE TABLE t AS SELECT CAST(x'{text}' AS TEXT) AS v")
-            return digests_of(connection, lambda: None)
+def test_a_node_of_0_3_is_compared_by_its_kind_of_digests(node: Any) -> None:
+    n = node()
+    assert n.digests.exact["shop_item"] != n.digests.of_0_3["shop_item"]
+    n.compare(5, exact=None)
+    assert n.comparer.equal_at == 5
+    assert json.loads(n.told(5).data) == n.digests.of_0_3
+    n.compare(6, "differ", exact=None)
+    assert "differs from the other nodes' in shop_item;" in n.refusal()
 
-    assert digests("ff") == digests("ff") != digests("fe")
+
+def test_what_only_the_digests_of_0_3_tell_apart_is_equal(node: Any) -> None:
+    n = node()
+    n.compare(5, of_0_3=n.digests.of_0_3 | {"(schema)": "by another Python"})
+    assert n.comparer.equal_at == 5
+
+
+def test_digests_of_two_kinds_are_never_compared() -> None:
+    new, old, too_large = Digests(SAME, OTHER), Digests(None, OTHER), Digests(SAME, None)
+    assert of_one_kind([new, too_large]) == [SAME, SAME]
+    assert of_one_kind([new, new, old]) == [OTHER, OTHER, OTHER]
+    with pytest.raises(OSError, match="upgrade all nodes"):
+        of_one_kind([too_large, old])
+
+
+@pytest.mark.parametrize(
+    ("size", "moves", "is_awaited"), [(0, True, True), (50 << 30, False, True), (0, False, False)]
+)
+def test_a_peer_is_awaited_while_it_may_be_working(
+    loop: Any, monkeypatch: Any, size: int, moves: bool, is_awaited: bool
+) -> None:
+    clock, digests = SimpleNamespace(now=0), Digests(SAME, SAME)
+    monkeypatch.setattr(comparing, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    async def call(call: GetDigests) -> CopyPart:
+        clock.now += 100
+        if clock.now > 20 * PEER_TIMEOUT_S:
+            return encode_digests(digests)
+        return CopyPart(offset=clock.now * moves)
+
+    with nullcontext() if is_awaited else pytest.raises(OSError, match="too long"):
+        assert finish(digests_at(SimpleNamespace(call=call), 5, Patience(size))) == digests
+
+
+def test_progress_is_told_and_the_work_ends_with_the_group(node: Any) -> None:
+    n = node()
+    with (
+        mock.patch.object(comparing, "Examination") as kind,
+        mock.patch.object(comparing, "offload", lambda work: asyncio.Event().wait()),
+    ):
+        kind.return_value.progress = 3, 10
+        n.applier.on_compare(5)
+        assert n.told(5) == CopyPart(offset=3, size=10)
+        for_replica = n.comparer.give_confirmed_digests(GetDigests(5), None)
+        assert finish(for_replica) == CopyPart(offset=3, size=10)
+        kind.return_value.stop.assert_not_called()
+        finish(n.state.tasks.close())
+        kind.return_value.stop.assert_called_once()
+
+
+def test_a_replica_gets_no_digests_that_nobody_has_confirmed(node: Any) -> None:
+    n = node()
+    n.compare(5, "are down")
+    assert finish(n.comparer.give_confirmed_digests(GetDigests(5), None)) == CopyPart()
 
 
 def test_a_comparison_that_failed_is_not_waited_for(node: Any) -> None:
     n, closed = node(), sqlite3.connect(":memory:")
     closed.close()
-    with mock.patch.object(comparing, "open_snapshot", return_value=closed):
+    with mock.patch.object(examining, "open_snapshot", return_value=closed):
         n.compare(4)
     with pytest.raises(Declined, match="comparison failed"):
         n.told(4)
@@ -268,9 +340,9 @@ def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
 
 def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
     n = node()
-    assert n.told(5) is None
+    assert n.told(5) == CopyPart()
     n.compare(4)
-    assert n.told(4) == n.digests
+    assert n.told(4) == encode_digests(n.digests)
     n.state.applied_index = 6
     with pytest.raises(Declined, match="no comparison at entry 5"):
         n.told(5)
@@ -279,7 +351,7 @@ def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
 @pytest.mark.parametrize("kind", [Kind.STOPPED_APPLYING, Kind.DAMAGED], ids=["failed", "damaged"])
 def test_a_node_that_will_not_reach_the_entry_says_so(node: Any, kind: Kind) -> None:
     n = node()
-    assert n.told(9) is None, "it is only behind: ask again"
+    assert n.told(9) == CopyPart(), "it is only behind: ask again"
     n.state.problems[kind] = "the file is damaged"
     with pytest.raises(Declined, match="the file is damaged"):
         n.told(9)

@@ -1,8 +1,8 @@
 """Compares this node's database with other nodes', as of one entry of the log.
 
-When a node applies a `Compare` entry, a thread has SQLite check the file for damage, and computes a
-digest of each table. Such an entry is proposed on a schedule, at an operator's request, and by a
-node that notices that another program has written to its database.
+When a node applies a `Compare` entry, it has SQLite check the file for damage, and computes a digest
+of each table: see `examining.py`. Such an entry is proposed on a schedule, at an operator's request,
+and by a node that notices that another program has written to its database.
 
 Whom a node believes is up to its role: see `members/majority.py` and `replica/comparing.py`.
 """
@@ -10,31 +10,28 @@ Whom a node believes is up to its role: see `members/majority.py` and `replica/c
 from __future__ import annotations
 
 import asyncio
-import hashlib
+import json
 import logging
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from concurrent.futures import Future
-from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import open_snapshot
-from raftdjango.applier.digests import tables_digest, user_tables
+from raftdjango.applier.digests import Digests
 from raftdjango.node.context import Part
 from raftdjango.node.database.divergence_marker import DivergenceMarker, read_marker, write_marker
+from raftdjango.node.database.examining import Damaged, Examination
 from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.tasks import back_off, every, offload, post
-from raftdjango.sql.integrity import find_damage
-from raftdjango.system_tables.schema import existing_system_tables
+from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Callable, Sequence
 
+    from raftdjango.applier.digests import ByTable
     from raftdjango.node.context import Context, Handlers
     from raftdjango.node.database.damage import DamageWatch
     from raftdjango.node.database.local import LocalDatabase
@@ -43,10 +40,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-Digests = dict[str, str]
-
-SCHEMA = "(schema)"
-"""The name under which the digest of the schema is listed among those of the tables."""
 KEPT_MAX = 4
 """The number of comparisons whose digests are kept for other nodes to fetch."""
 AT_ONCE_MAX = 2
@@ -55,7 +48,10 @@ resetting its write-ahead log.
 """
 POLL_S = 0.5
 PEER_TIMEOUT_S = 600.0
-"""How long to wait for a peer's digests, which may take as long to compute as this node's."""
+SLOWEST_BYTES_PER_S = 1 << 20
+"""A peer that shows no progress is given `PEER_TIMEOUT_S`, and the time to read its database at this
+rate. A node of 0.3 never shows any, and SQLite does not while it checks the pages.
+"""
 RETRY_S = 10.0, 900.0
 """The first and the longest pause between the comparisons that a suspect node proposes. It grows,
 since all machines read all their rows each time.
@@ -63,14 +59,16 @@ since all machines read all their rows each time.
 
 
 class Comparer(Part, ABC):
-    """Runs the comparisons of one group. Only `_begin` and `_compute` run off the event loop."""
+    """Runs the comparisons of one group. Only `_begin` runs off the event loop."""
 
     def __init__(self, context: Context, database: LocalDatabase, watch: DamageWatch) -> None:
         self._context, self._tasks = context, context.tasks
         self._watch = watch
         self._loop = loop = asyncio.get_running_loop()
-        self._digests: dict[int, Digests | None] = {}
-        """This node's digests by the index of the `Compare` entry; None while they are computed."""
+        self._digests: dict[int, Digests] = {}
+        """This node's digests by the index of the `Compare` entry."""
+        self._examinations: dict[int, Examination] = {}
+        """The work on those that are yet to come."""
         self._failed = 0, ""
         """The index of the last comparison that failed, and why."""
         self._running = 0
@@ -109,43 +107,50 @@ class Comparer(Part, ABC):
     def status(self) -> Status:
         return {"suspect": self._marker.is_suspect, "compared_index": self.equal_at or None}
 
-    async def give_digests(self, call: GetDigests, caller: object) -> Digests | None:
-        """Return the digests as of an entry, or None if they are yet to come."""
+    async def give_digests(self, call: GetDigests, caller: object) -> CopyPart:
+        """Answer with the digests as of an entry. While they are yet to come, tell the progress."""
         index, context = call.compared, self._context
         if index == self._failed[0]:
             raise Declined(f"its comparison failed: {self._failed[1]}")
-        why = context.problems.blocking(Blocks.APPLYING) or context.problems[Kind.DAMAGED]
-        if index not in self._digests and why:
+        if index in self._digests:
+            return encode_digests(self._digests[index])
+        if examination := self._examinations.get(index):
+            done, total = examination.progress
+            return CopyPart(offset=done, size=total)
+        if why := context.problems.blocking(Blocks.APPLYING) or context.problems[Kind.DAMAGED]:
             raise Declined(why)
-        if index not in self._digests and index < context.applied_index:
+        if index < context.applied_index:
             raise Declined(f"it has made no comparison at entry {index}")
-        return self._digests.get(index)
+        return CopyPart()
 
-    async def give_confirmed_digests(self, call: GetDigests, caller: object) -> Digests | None:
+    async def give_confirmed_digests(self, call: GetDigests, caller: object) -> CopyPart:
         """Do the same for a replica, which believes them. So others must have confirmed them."""
-        digests = await self.give_digests(call, caller)
-        return digests if self.equal_at >= call.compared else None
+        answer = await self.give_digests(call, caller)
+        if self.equal_at >= call.compared:
+            return answer
+        return CopyPart(offset=answer.offset, size=answer.size)
 
     # -- one comparison ------------------------------------------------------------------------
 
     def _begin(self, index: int) -> None:
         """Begin a read transaction as of entry `index`. The applier waits until this returns."""
-        tasks = self._tasks
-        if list(self._digests.values()).count(None) < AT_ONCE_MAX and not tasks.is_closed:
-            connection = open_snapshot(self._context.database)
-            self._digests[index] = None
+        if len(self._examinations) < AT_ONCE_MAX and not self._tasks.is_closed:
+            self._examinations[index] = Examination(self._context.database)
             is_equal: Future[bool] = Future()
             self.on_comparison(index, is_equal)
-            post(self._loop, lambda: tasks.start(self._compare(index, connection, is_equal)))
+            post(self._loop, self._start, index, is_equal)
 
-    async def _compare(
-        self, index: int, connection: sqlite3.Connection, is_equal: Future[bool]
-    ) -> None:
-        for old in sorted(self._digests)[:-KEPT_MAX]:
+    def _start(self, index: int, is_equal: Future[bool]) -> None:
+        examination = self._examinations[index]
+        task = self._tasks.start(self._compare(index, is_equal))
+        task.add_done_callback(lambda task: examination.stop())
+
+    async def _compare(self, index: int, is_equal: Future[bool]) -> None:
+        for old in sorted(self._digests)[: 1 - KEPT_MAX]:
             del self._digests[old]
         self._running += 1
         try:
-            mine = self._digests[index] = await offload(self._compute, connection)
+            mine = self._digests[index] = await self._examine(index)
             different = await self._judge(index, mine)
         except Exception as error:
             self._digests.pop(index, None)
@@ -158,17 +163,17 @@ class Comparer(Part, ABC):
             self._running -= 1
             is_equal.set_result(self.equal_at == index)
 
-    def _compute(self, connection: sqlite3.Connection) -> Digests:
-        def pause() -> None:
-            time.sleep(0.001)  # This leaves the processor to the workers.
-            self._tasks.check()
+    async def _examine(self, index: int) -> Digests:
+        try:
+            return await offload(self._examinations[index].run)
+        except Damaged as damage:
+            self._loop.call_soon(self._watch.on_damage, damage.finding)
+            raise
+        finally:
+            del self._examinations[index]
 
-        with closing(connection):
-            # The digests do not read indexes and free pages.
-            if finding := find_damage(connection):
-                post(self._loop, self._watch.on_damage, finding)
-                raise OSError(f"its database is damaged ({finding})")
-            return digests_of(connection, pause)
+    def _patience(self) -> Patience:
+        return Patience(self._context.database.stat().st_size)
 
     def _on_compared(self, index: int, different: list[str]) -> None:
         if different:
@@ -224,31 +229,49 @@ class Comparer(Part, ABC):
         self._context.problems[Kind.SUSPECT] = why
 
 
-def digests_of(connection: sqlite3.Connection, pause: Callable[[], None]) -> Digests:
-    """Return a digest of the schema and of each table, including raftdjango's own tables."""
-    # SQLite also stores text that is not valid UTF-8.
-    connection.text_factory = partial(str, encoding="utf-8", errors="backslashreplace")
-    # All releases must hash exactly these rows in this order, so the query is spelled out here.
-    declared = connection.execute(
-        "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
-    ).fetchall()
-    digests = {SCHEMA: hashlib.sha256(repr(declared).encode()).hexdigest()}
-    for name in [*user_tables(connection), *existing_system_tables(connection)]:
-        digests[name] = tables_digest(connection, [name], pause).hex()
-    return digests
+# -- asking other nodes ----------------------------------------------------------------------------
 
 
-async def digests_at(node: Callee, index: int) -> Digests:
-    """Ask a node until it has its digests as of entry `index`, or raise `OSError`."""
-    give_up_at = time.monotonic() + PEER_TIMEOUT_S
-    while (digests := await node.call(GetDigests(index))) is None:
-        if time.monotonic() > give_up_at:
+def encode_digests(digests: Digests) -> CopyPart:
+    """Return the answer to `GetDigests`. A node of 0.3 reads only `data`."""
+    meta, data = (json.dumps(kind).encode() if kind else b"" for kind in digests)
+    return CopyPart(meta=meta, data=data)
+
+
+class Patience:
+    """The wait for one node's digests of a database of this size."""
+
+    def __init__(self, database_bytes: int) -> None:
+        self.limit_s = PEER_TIMEOUT_S + database_bytes / SLOWEST_BYTES_PER_S
+        self._done, self._moved_at = 0, time.monotonic()
+
+    def take(self, answer: CopyPart) -> Digests | None:
+        """Return the digests in an answer, or None to ask again. Raise `OSError` to give up."""
+        if answer.meta or answer.data:
+            return Digests(json.loads(answer.meta or b"null"), json.loads(answer.data or b"null"))
+        if answer.offset != self._done:
+            self._done, self._moved_at = answer.offset, time.monotonic()
+        if time.monotonic() - self._moved_at > self.limit_s:
             raise OSError("it takes too long")
+        return None
+
+
+async def digests_at(node: Callee, index: int, patience: Patience) -> Digests:
+    """Ask a node until it has its digests as of entry `index`, or raise `OSError`."""
+    while (digests := patience.take(await node.call(GetDigests(index)))) is None:
         await asyncio.sleep(POLL_S)
     return digests
 
 
-def diverging_tables(mine: Digests, theirs: Sequence[Digests], *, suspect: bool) -> list[str]:
+def of_one_kind(nodes: Sequence[Digests]) -> list[ByTable]:
+    """Return each node's digests of the best kind that all of them have, or raise `OSError`."""
+    for kind in ([each.exact for each in nodes], [each.of_0_3 for each in nodes]):
+        if None not in kind:
+            return [each for each in kind if each is not None]
+    raise OSError("a row is too large to be compared with a node of 0.3: upgrade all nodes")
+
+
+def diverging_tables(mine: ByTable, theirs: Sequence[ByTable], *, suspect: bool) -> list[str]:
     """Return the tables whose digest on this node differs from the most common one.
 
     If no digest has a majority, as when only one other node has answered, a `suspect` node is taken

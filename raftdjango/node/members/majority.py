@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftcore.types import Role
 from raftdjango.conf import raftctl
 from raftdjango.entries import RESTORE_LEVEL, Compare
-from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
+from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables, of_one_kind
 from raftdjango.node.database.divergence_marker import COPIES_MAX, DivergenceMarker
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
@@ -22,12 +22,13 @@ from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import every
 
 if TYPE_CHECKING:
-    from raftdjango.node.database.comparing import Digests
+    from raftdjango.applier.digests import Digests
     from raftdjango.node.database.damage import DamageWatch
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.calls import GetDigests
     from raftdjango.node.raft.proposals.pending import Proposals
     from raftdjango.node.raft.state import GroupState
+    from raftdjango.wire.peer_pb2 import CopyPart
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -54,7 +55,7 @@ class MemberComparer(Comparer):
             self._proposals.submit_own(Compare())
         return is_possible
 
-    async def give_digests(self, call: GetDigests, caller: object) -> Digests | None:
+    async def give_digests(self, call: GetDigests, caller: object) -> CopyPart:
         if self._state.roster.is_left_out:
             raise Declined("it waits to be let into the cluster")
         return await super().give_digests(call, caller)
@@ -65,18 +66,19 @@ class MemberComparer(Comparer):
         self._state.take_copy(why)
 
     async def _judge(self, index: int, mine: Digests) -> list[str] | None:
-        state, theirs = self._state, []
+        state, answers = self._state, [mine]
         if state.is_alone:
             return []  # The only node of a cluster is right by definition.
         others = sorted(state.roster.members.keys() - {state.machine})
         for name, urls in [(name, state.roster.addresses(name)) for name in others]:
             try:
                 with state.transport.caller().at(name, urls, TIMEOUT_S) as member:
-                    theirs.append(await digests_at(member, index))
+                    answers.append(await digests_at(member, index, self._patience()))
             except OSError as error:
                 logger.info("%s does not take part in a comparison: %s", name, error)
-        odd = diverging_tables(mine, theirs, suspect=self._marker.is_suspect)
-        if not odd and (unsure := diverging_tables(mine, theirs, suspect=True)):
+        own, *theirs = of_one_kind(answers)
+        odd = diverging_tables(own, theirs, suspect=self._marker.is_suspect)
+        if not odd and (unsure := diverging_tables(own, theirs, suspect=True)):
             logger.critical(
                 "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells "
                 "which is right. On a machine whose database is wrong: %s.",

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, Compare, encode_command
-from raftdjango.node.database.comparing import PEER_TIMEOUT_S, POLL_S, Comparer, digests_at
+from raftdjango.node.database.comparing import POLL_S, Comparer, digests_at, of_one_kind
 from raftdjango.node.replica.uplink import SourceLost
 from raftdjango.wire.worker_pb2 import Propose, Request
 
 if TYPE_CHECKING:
-    from raftdjango.node.database.comparing import Digests
+    from raftdjango.applier.digests import Digests
     from raftdjango.node.database.damage import DamageWatch
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.replica.relay import Relay
@@ -43,12 +43,13 @@ class ReplicaComparer(Comparer):
         return self._state.link is not None
 
     async def _judge(self, index: int, mine: Digests) -> list[str]:
-        state, give_up_at = self._state, self._state.now() + PEER_TIMEOUT_S
+        state, patience = self._state, self._patience()
+        give_up_at = state.now() + patience.limit_s
         while state.now() < give_up_at:
             if state.link is not None:
                 with suppress(SourceLost):  # The next source has digests, too.
-                    theirs = await digests_at(state.link, index)
-                    return sorted({name for name, _ in mine.items() ^ theirs.items()})
+                    own, theirs = of_one_kind([mine, await digests_at(state.link, index, patience)])
+                    return sorted({name for name, _ in own.items() ^ theirs.items()})
             await asyncio.sleep(POLL_S)
         raise OSError("the source gives no digests")
 

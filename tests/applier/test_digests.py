@@ -1,0 +1,191 @@
+"""Databases have equal digests exactly if their rows are equal, whatever computes them."""
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+import struct
+import tracemalloc
+from collections import Counter
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import msgpack
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftdjango.applier.digests import SCHEMA, Digests, digests_of, user_tables
+from raftdjango.sql.quoting import quote
+from raftdjango.sql.raw_text import RawText
+from raftdjango.sql.schema import read_table
+
+TABLES = [
+    "t (a, b)",
+    "t (a COLLATE NOCASE, b REAL)",
+    "t (a INTEGER PRIMARY KEY, b)",
+    "t (a INTEGER PRIMARY KEY DESC, b)",
+    "t (a PRIMARY KEY, b)",
+    "t (a NOT NULL PRIMARY KEY, b TEXT UNIQUE)",
+    "t (a NOT NULL, b, PRIMARY KEY (a, b))",
+    "t (a, b, PRIMARY KEY (b DESC, a)) WITHOUT ROWID",
+    "t (a NOT NULL COLLATE NOCASE, b, PRIMARY KEY (a COLLATE BINARY))",
+    "t (c1 NOT NULL PRIMARY KEY, c2)",
+    "t (a PRIMARY KEY, g AS (typeof(a)), b)",
+]
+ALIKE = [
+    [None, "", b"", "NULL"],
+    [0, 0.0, -0.0, "0", 5e-324],
+    [1, 1.0, "1", b"1", 1.0000000000000002],
+    [2**63 - 1, 2.0**63, -(2**63), float("inf"), float("-inf")],
+    ["a", "A", "a ", b"a", "a\0", "a\0b", "a\0c"],
+    [RawText(b"\xff"), RawText(b"\xfe"), "\\xff", b"\xff", "\ufffd", RawText(b"\xed\xb3\xbf")],
+]
+"""Values that SQLite's order, its text for a value, or a careless encoding takes for equal."""
+ANY = st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=False) | st.text() | st.binary()
+
+
+def database(table: str, rows: list[tuple[Any, ...]]) -> closing[sqlite3.Connection]:
+    """Return a database with those of the rows that the table accepts."""
+    connection = sqlite3.connect(":memory:")
+    connection.execute(f"CREATE TABLE {table}")
+    for row in rows:
+        marks = ", ".join("CAST(? AS TEXT)" if type(each) is RawText else "?" for each in row)
+        try:
+            connection.execute(f"INSERT INTO t VALUES ({marks})", row)
+        except (sqlite3.IntegrityError, sqlite3.OperationalError):
+            continue
+    return closing(connection)
+
+
+def stored_rows(connection: sqlite3.Connection) -> Counter[Any]:
+    connection.text_factory = RawText
+    return Counter(
+        tuple((type(each), struct.pack("d", each) if type(each) is float else each) for each in row)
+        for row in connection.execute("SELECT * FROM t")
+    )
+
+
+def as_0_3_does(connection: sqlite3.Connection) -> dict[str, str]:
+    connection.text_factory = partial(str, encoding="utf-8", errors="backslashreplace")
+    declared = connection.execute(
+        "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
+    ).fetchall()
+    digests = {SCHEMA: hashlib.sha256(repr(declared).encode()).hexdigest()}
+    for name in user_tables(connection):
+        table = read_table(connection, name)
+        columns = ", ".join(f"+{quote(each)} AS c{n}" for n, each in enumerate(table.column_names))
+        order = ", ".join(map(quote, table.key_names + table.column_names))
+        rows = connection.execute(f"SELECT {columns} FROM {name} ORDER BY {order}").fetchall()
+        packed = map(msgpack.packb, [[name.lower()]] * (1 + bool(rows)) + rows)
+        digests[name] = hashlib.blake2b(b"".join(packed), digest_size=16).hexdigest()
+    return digests
+
+
+def assert_digests_tell(table: str, one: list[Any], other: list[Any]) -> None:
+    with database(table, one) as first, database(table, other) as second:
+        digests = digests_of(first)
+        is_equal = stored_rows(first) == stored_rows(second)
+        assert (digests.exact == digests_of(second).exact) == is_equal, (one, other)
+        assert digests.of_0_3 == as_0_3_does(first)
+
+
+@settings(max_examples=80)
+@given(st.sampled_from(TABLES), st.sampled_from(ALIKE), st.data())
+def test_digests_are_equal_exactly_if_the_rows_are(table: str, alike: list[Any], data: Any) -> None:
+    values = st.sampled_from([*alike, None, data.draw(ANY)])
+    rows = data.draw(st.lists(st.tuples(values, values), min_size=1, max_size=5))
+    (a, b), *rest = shuffled = data.draw(st.permutations(rows))
+    value = data.draw(values)
+    for first in [(a, b)], [(value, b)], [(a, value)], [(b, a)], [], [(a, b)] * 3:
+        assert_digests_tell(table, rows, first + rest)
+    assert_digests_tell(table, rows, shuffled[::-1])
+
+
+@pytest.mark.parametrize("table", TABLES)
+def test_values_that_look_alike_are_told_apart_in_any_order(table: str) -> None:
+    for alike in ALIKE:
+        for rows in (
+            [(each, 1) for each in alike],
+            [(None, each) for each in alike],
+            list(enumerate(alike)),
+        ):
+            assert_digests_tell(table, rows, rows[::-1])
+        for each in alike[1:]:
+            assert_digests_tell(table, [(1, alike[0])], [(1, each)])
+    assert_digests_tell(table, [(1, RawText(b"\xff"))], [(1, "\\xff")])
+
+
+def test_the_digests_are_the_same_with_every_sqlite_and_python() -> None:
+    values = [each for alike in ALIKE for each in alike]
+    # Python 3.11 does not know the first of these characters, and 3.12 not the second.
+    with database(
+        "t (a DEFAULT '\U0001fa77', b)", list(zip(values, values[::-1], strict=True))
+    ) as c:
+        c.executescript("""
+            CREATE TABLE "\U00010d50" (a INTEGER PRIMARY KEY, b);
+            CREATE TABLE keyed (id INTEGER PRIMARY KEY, a, b REAL);
+            INSERT INTO keyed SELECT rowid, a, a FROM t WHERE rowid < 27;
+        """)
+        assert digests_of(c).exact == {
+            SCHEMA: "f3cb4190168e4896c1ee6f131c8032ece13f23d453cc1c7f1bab2e87f88d808f",
+            "keyed": "fb437597187e4b45b3ae37838991c2bb",
+            "t": "112077d510bc6bf179db1e9285bfc733681d7789bc801ed09e2be5535fa7c36aee",
+            "\U00010d50": "0",
+        }
+
+
+@pytest.mark.parametrize("names", [("É", "é"), ("k", "\N{KELVIN SIGN}")])
+def test_names_that_only_python_takes_for_equal_are_two_tables(names: tuple[str, str]) -> None:
+    def digests(*values: int) -> Any:
+        with closing(sqlite3.connect(":memory:")) as connection:
+            for name, value in zip(names, values, strict=True):
+                connection.execute(f"CREATE TABLE {name} (a INTEGER PRIMARY KEY)")
+                connection.execute(f"INSERT INTO {name} VALUES ({value})")
+            return digests_of(connection).exact
+
+    assert digests(2, 1) != digests(1, 1) != digests(1, 2)
+
+
+@pytest.mark.parametrize("key", ["INTEGER PRIMARY KEY", "PRIMARY KEY"])
+def test_the_widest_table(key: str) -> None:
+    def digests(last: object) -> Digests:
+        with database(f"t (id {key}, {', '.join(f'v{n}' for n in range(1999))})", []) as connection:
+            connection.execute("INSERT INTO t (v1998) VALUES (?)", (last,))
+            return digests_of(connection)
+
+    assert digests(1) == digests(1)
+    assert digests(1).exact != digests(1.0).exact
+
+
+@pytest.mark.parametrize("table", ["t (a NOT NULL PRIMARY KEY, b)", "t (a, b)"])
+def test_the_largest_value(table: str) -> None:
+    def digests(end: bytes) -> Digests:
+        with database(table, [(1, bytes(99_900) + end)]) as connection:
+            connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 100_000)
+            return digests_of(connection)
+
+    assert digests(b"a").exact == digests(b"a").exact != digests(b"b").exact
+    assert (digests(b"a").of_0_3 is None) == ("KEY" not in table)
+
+
+@pytest.mark.parametrize("table", ["t (a INTEGER PRIMARY KEY, b)", "t (a, b)"])
+def test_only_one_row_is_in_memory(table: str) -> None:
+    with database(table, [(n, bytes(50_000)) for n in range(200)]) as connection:
+        tracemalloc.start()
+        try:
+            digests_of(connection)
+            assert tracemalloc.get_traced_memory()[1] < 3_000_000
+        finally:
+            tracemalloc.stop()
+
+
+def test_an_ordinary_table_is_read_once_and_not_sorted() -> None:
+    columns = ", ".join(f"v{n} text COLLATE NOCASE" for n in range(70))
+    with database(f"t (id integer NOT NULL PRIMARY KEY, {columns})", [(1,) * 71]) as connection:
+        statements: list[str] = []
+        connection.set_trace_callback(statements.append)
+        digests_of(connection)
+        (query,) = [each for each in statements if "v69" in each]
+        assert "TEMP" not in str(connection.execute(f"EXPLAIN QUERY PLAN {query}").fetchall())

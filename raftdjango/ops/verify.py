@@ -59,7 +59,7 @@ def compare_members(
 
     def show(member: MemberStatus, done: int, total: int) -> None:
         parts_done[member["id"]] = PARTS * done // max(total, 1)
-        progress(sum(parts_done.values()), PARTS * len(members))
+        progress(sum(parts_done.values()), PARTS * len(parts_done))
 
     def ask(member: MemberStatus) -> Digests | str:
         patience = Patience(size)
@@ -68,14 +68,14 @@ def compare_members(
                 while (digests := patience.take(answer := node.ask(GetDigests(index)))) is None:
                     show(member, answer.offset, answer.size)
                     time.sleep(POLL_S)
-                return digests
         except OSError as error:
+            del parts_done[member["id"]]
             return str(error)
-        finally:
-            show(member, 1, 1)
+        show(member, 1, 1)
+        return digests
 
-    answers = dict(zip(parts_done, map_in_threads(ask, members), strict=True))
-    return index, _judge(answers)
+    names = list(parts_done)
+    return index, _judge(dict(zip(names, map_in_threads(ask, members), strict=True)))
 
 
 def _judge(answers: dict[str, Digests | str]) -> list[MemberComparison]:

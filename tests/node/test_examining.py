@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -123,7 +124,6 @@ def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None
             pid, session, niceness = map(int, process.stderr.readline().split())
         finally:
             process.kill()
-    assert (session, niceness) == (pid, min(os.nice(0) + 10, 19))
 
     def has_ended() -> bool:
         try:
@@ -131,7 +131,12 @@ def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None
         except (FileNotFoundError, ProcessLookupError):
             return True
 
-    wait_until(has_ended, "the end of the child")
+    try:
+        wait_until(has_ended, "the end of the child")
+    except BaseException:
+        os.kill(pid, signal.SIGKILL)
+        raise
+    assert (session, niceness) == (pid, min(os.nice(0) + 10, 19))
 
 
 def test_the_progress_is_near_the_truth(path: Path) -> None:

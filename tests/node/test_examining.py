@@ -110,7 +110,7 @@ def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None
     tell = "print(os.getpid(), os.getsid(0), os.nice(0), file=sys.stderr)"
     program = child_that(
         "from raftdjango.node.database import examining as e;"
-        f"e.find_damage = lambda connection: {tell} or {NEVER_ENDS};"
+        f"e.examine = lambda connection, progress: {tell} or {NEVER_ENDS};"
         "examine_for_parent(connection)"
     )
     node = (

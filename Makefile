@@ -69,7 +69,7 @@ test-old-sqlite: $(DEV) $(OLD_SQLITE) ## Run the backend's tests on the lowest a
 	$(PY) -m tests.old_sqlite $(OLD_SQLITE)/lib/libsqlite3.so.0 -n 2 --dist loadfile \
 		-m 'not (needs or slow)' tests/backend tests/ops/test_as_of.py tests/files/test_storage.py \
 		--ignore-glob='*/test_middleware*' --ignore-glob='*/test_consistency*' \
-		$(addprefix tests/applier/test_,change_where.py events.py foreign_keys.py operations.py) \
+		$(addprefix tests/applier/test_,change_where.py digests.py events.py foreign_keys.py operations.py) \
 		tests/cluster/test_everyday.py::test_every_kind_of_write_on_every_node_shows_on_the_others $(ARGS)
 test-django: $(DEV) ## Run those of Django's own tests that write (LABELS=...)
 	$(PY) -m tests.django_suite $(LABELS)

@@ -58,6 +58,7 @@ def _newest_django(seed: int) -> Lane:
     pytest = _pytest(seed, python)
     labels = "backends bulk_create delete get_or_create schema transactions update"
     folders = "tests/backend tests/demo tests/manual tests/operator tests/sql"
+    folders += " tests/applier/test_digests.py tests/node/test_examining.py"
     return {
         "newer-venv": f"make {NEWER_VENV}/.dev VENV={NEWER_VENV} PYTHON=python3.14",
         # django-celery-beat does not allow the newest Django yet.

@@ -53,9 +53,7 @@ def open_database(
         check_same_thread=False,
         cached_statements=STATEMENTS_CACHED,
     )
-    # CHECK constraints, generated columns and expression indexes may call Django's functions.
-    django_sqlite3.register_functions(connection)  # type: ignore[attr-defined]
-    connection.create_function("regexp", 2, regexp, deterministic=True)
+    register_functions(connection)
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA legacy_alter_table = OFF")
     if not for_applier:
@@ -72,6 +70,12 @@ def open_database(
     connection.execute("PRAGMA schema_version").fetchall()
     connection.execute(f"PRAGMA busy_timeout = {int(timeout_s * 1000)}")
     return connection
+
+
+def register_functions(connection: sqlite3.Connection) -> None:
+    """Add Django's functions, which CHECK constraints, generated columns and indexes may call."""
+    django_sqlite3.register_functions(connection)  # type: ignore[attr-defined]
+    connection.create_function("regexp", 2, regexp, deterministic=True)
 
 
 def open_snapshot(path: Path | str) -> sqlite3.Connection:

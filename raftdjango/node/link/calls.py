@@ -140,8 +140,11 @@ class Upload(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
 
 
 @dataclass(frozen=True)
-class GetDigests(_CopyCall[dict[str, str] | None]):
-    """Asks for the digest of each table as of a `Compare` entry. None means "ask again"."""
+class GetDigests(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
+    """Asks for the digest of each table as of a `Compare` entry, in `meta` and `data`.
+
+    An answer with neither means "ask again": `offset` of `size` is done.
+    """
 
     compared: int
 

@@ -67,7 +67,9 @@ class Verify(Operation):
             yield cls.offer()
 
     def run(self) -> None:
-        index, comparisons = compare_members(self.alias, timeout_s=self.options.timeout)
+        index, comparisons = compare_members(
+            self.alias, timeout_s=self.options.timeout, progress=self.dialog.step("Comparing")
+        )
         members = {
             each.node: {"differs": each.differing_tables, "trouble": each.error}
             for each in comparisons

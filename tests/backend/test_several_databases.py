@@ -119,3 +119,23 @@ def test_writers_in_a_deadlock_both_commit(patient_writers):
         work(*ORDERS[1])
         other.result()
     assert [Account.objects.using(alias).count() for alias in ORDERS[0]] == [2, 2]
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("both_read", [False, True], ids=["one reads", "both read"])
+def test_no_writer_yields_because_a_query_waits(patient_writers, order, both_read):
+    """On SQLite a query waits for nobody, so there is no deadlock."""
+    both_have_one = threading.Barrier(2)
+
+    def work(first: str, second: str, *, reads: bool) -> None:
+        with writing(first):
+            hold = connections[first].replication.transaction.lock.hold
+            both_have_one.wait(60)
+            with transaction.atomic(second) if reads else writing(second):
+                Account.objects.using(second).count()
+            assert connections[first].replication.transaction.lock.hold is hold
+
+    with ThreadPoolExecutor() as threads:
+        other = threads.submit(elsewhere, lambda: work(*reversed(order), reads=both_read))
+        work(*order, reads=True)
+        other.result()

@@ -42,30 +42,27 @@ class Holder(NamedTuple):
     idle_s: Callable[[], float]
 
 
-_watched: dict[LockHold, Holder] = {}
+_watched: set[LockHold] = set()
 _threads: dict[str, threading.Thread] = {}
-"""The thread of each database.
-
-Neither dictionary has a lock, since a signal handler or a forked child could wait for it for ever.
-"""
+"""By alias. Neither has a lock, for which a signal handler or a forked child could wait for ever."""
 
 
-def watch(hold: LockHold, holder: Holder) -> None:
+def watch(hold: LockHold) -> None:
     """Watch a transaction that has just got the write lock."""
-    alias = holder.alias
-    _watched[hold] = holder
+    alias = hold.holder.alias
+    _watched.add(hold)
     if alias not in _threads or not _threads[alias].is_alive():
         _start(alias)
 
 
-def unwatch(hold: LockHold) -> None:
+def unwatch(hold: LockHold | None) -> None:
     """Stop watching a transaction that no longer has the lock."""
-    _watched.pop(hold, None)
+    _watched.discard(hold)
 
 
-def held_by(thread: int) -> list[tuple[LockHold, Holder]]:
+def held_by(thread: int) -> list[LockHold]:
     """Return the write locks that a thread has."""
-    return [each for each in _watched.copy().items() if each[0].thread == thread]
+    return [hold for hold in _watched.copy() if hold.thread == thread]
 
 
 def _start(alias: str) -> None:
@@ -74,8 +71,8 @@ def _start(alias: str) -> None:
     thread.start()
 
 
-def _holds(alias: str) -> list[tuple[LockHold, Holder]]:
-    return [(hold, holder) for hold, holder in _watched.copy().items() if holder.alias == alias]
+def _holds(alias: str) -> list[LockHold]:
+    return [hold for hold in _watched.copy() if hold.holder.alias == alias]
 
 
 def _run(alias: str) -> None:
@@ -83,10 +80,10 @@ def _run(alias: str) -> None:
     while idle_looks < IDLE_LOOKS:
         time.sleep(LOOK_S)
         idle_looks += 1
-        for hold, holder in _holds(alias):
+        for hold in _holds(alias):
             idle_looks = 0
             try:
-                _look(hold, holder)
+                _look(hold, hold.holder)
             except Exception as error:
                 unwatch(hold)
                 # That only means that its thread has ended.
@@ -113,7 +110,7 @@ def _look(hold: LockHold, holder: Holder) -> None:
             unwatch(hold)
             holder.ask_to_yield(hold, None if hold.has_read_enough(time.monotonic()) else 0)
             return
-    hold.watched_s = held_s
+    hold.watched_s, hold.is_wanted = held_s, state.wanted
     is_deadlock = hold.waits_against_order and state.waiter_holds_another
     if hold.is_lost or (state.wanted and (held_s >= hold.limit_s or is_deadlock)):
         holder.ask_to_yield(hold, None)

@@ -63,11 +63,14 @@ class LockHold:
     """When a holder that has only read must yield. None until it has done what it needed the lock
     for, which may take a long replay.
     """
+    holder: watchdog.Holder
     thread: int
     deciding: threading.RLock = field(default_factory=threading.RLock)
     """Keeps the first write and the watchdog's release of a reader apart."""
     waits_against_order: bool = False
-    """Whether the thread waits for a database that comes earlier in `DATABASES`."""
+    """Whether the thread needs the lock of a database that comes earlier in `DATABASES`."""
+    is_wanted: bool = False
+    """Whether others were waiting at the watchdog's last check."""
     is_over: bool = False
     """Whether the transaction has to yield as soon as it can."""
     is_lost: bool = False
@@ -100,8 +103,7 @@ class LockHold:
 
 
 class WriteLock:
-    """Takes and releases the write lock and the row locks for the transactions of
-    one connection."""
+    """Takes and releases the write lock and the row locks for one connection's transactions."""
 
     ask_to_yield: Callable[[LockHold, float | None], None]
     """The watchdog calls this from its own thread. The transaction sets it."""
@@ -135,11 +137,8 @@ class WriteLock:
         raftnode answers, return False within an election timeout instead.
         """
         settings, alias = get_settings(), self._alias
-        idle_s, yield_s, is_firm = (
-            mode.idle_s,
-            settings.lock_yield_ms / 1000,
-            mode.name == IMMEDIATE,
-        )
+        idle_s, yield_s = mode.idle_s, settings.lock_yield_ms / 1000
+        is_firm = mode.name == IMMEDIATE
         reader_idle_s = yield_s if mode.tells_readers_apart else None
         if idle_s is None:
             idle_s = self.timeout_s if is_firm or reader_idle_s else yield_s
@@ -159,7 +158,8 @@ class WriteLock:
         deadline = asked_at + max(WAIT_S, self.timeout_s)
         try:
             is_futile = optional and alias in _without_node
-            state = self._wait(take, 0 if is_futile else timeout_s, deadline)
+            is_query = optional and not is_firm
+            state = self._wait(take, 0 if is_futile else timeout_s, deadline, is_query=is_query)
         except ClusterUnavailable:
             _without_node.add(alias)
             if optional:
@@ -168,24 +168,22 @@ class WriteLock:
         _without_node.discard(alias)
         self._waited_s = 0.0 if state.granted else time.monotonic() - asked_at
         if state.granted:
-            now, tables = time.monotonic(), frozenset(state.locked_tables)
-            read_until = now + READER_LIMIT_S if optional else None
             self.hold = LockHold(
                 self.token,
-                now,
+                now := time.monotonic(),
                 idle_s,
                 mode.limit_s,
-                tables,
+                frozenset(state.locked_tables),
                 take.caller,
                 is_firm,
                 reader_idle_s,
-                read_until,
+                now + READER_LIMIT_S if optional else None,
+                watchdog.Holder(alias, self._new_client, self.ask_to_yield, self.idle_s),
                 threading.get_ident(),
             )
-            holder = watchdog.Holder(alias, self._new_client, self.ask_to_yield, self.idle_s)
-            watchdog.watch(self.hold, holder)
+            watchdog.watch(self.hold)
             return True
-        if state.waiting or not optional:
+        if not optional or time.monotonic() >= deadline:
             self.note(Note.GAVE_UP)
         self.give_back()
         if optional and not state.waiting:
@@ -193,36 +191,38 @@ class WriteLock:
         why = state.why or "the leader has not granted the write lock"
         raise ClusterUnavailable(f"Nothing was written: {why}.")
 
-    def _wait(self, take: LockRequest, timeout_s: float, deadline: float) -> LockState:
+    def _wait(
+        self, take: LockRequest, timeout_s: float, deadline: float, *, is_query: bool
+    ) -> LockState:
         """Wait in the leader's queue. Ask once even after the deadline, since the lock may be free.
 
         A deadlock needs a thread that waits against the order of `DATABASES`. So such a thread
         yields its later locks: a firm one once its waiter has another lock too, others at once.
+        A query, which would not wait on SQLite, stops waiting once others want a firm lock.
         """
         mine = watchdog.held_by(threading.get_ident())
         aliases = list(django_settings.DATABASES) if mine else []
         later = [
-            each for each in mine if each[1].alias in aliases[aliases.index(self._alias) + 1 :]
+            each for each in mine if each.holder.alias in aliases[aliases.index(self._alias) + 1 :]
         ]
-        yielding = [each for each in later if not each[0].is_firm]
+        yielding = [each for each in later if not each.is_firm]
         take.wanted = (Wanted.NOWAIT if yielding else Wanted.WAIT).value
-        take.holds_another = any(
-            each[0].reader_idle_s is None and each not in yielding for each in mine
-        )
+        kept = (each for each in mine if each.reader_idle_s is None and each not in yielding)
+        take.holds_another = not is_query and any(kept)
         try:
-            for hold, _ in later:
-                hold.waits_against_order = True
+            for hold in later:
+                hold.waits_against_order = not is_query
             while True:
                 state = self._client().lock(take, timeout_s=timeout_s)
+                holds_up = is_query and any(each.is_firm and each.is_wanted for each in mine)
                 if yielding and not state.granted:
-                    while yielding:
-                        hold, holder = yielding.pop()
-                        holder.ask_to_yield(hold, None)
-                    take.wanted = Wanted.WAIT.value
-                elif not state.waiting or time.monotonic() >= deadline:
+                    for hold in yielding:
+                        hold.holder.ask_to_yield(hold, None)
+                    yielding, take.wanted = [], Wanted.WAIT.value
+                elif not state.waiting or holds_up or time.monotonic() >= deadline:
                     return state
         finally:
-            for hold, _ in later:
+            for hold in later:
                 hold.waits_against_order = False
 
     def begin_writing(self) -> bool:
@@ -236,8 +236,7 @@ class WriteLock:
 
     def must_yield(self) -> bool:
         """Return whether the transaction has the write lock and has been asked to give it up."""
-        hold = self.hold
-        if hold is None:
+        if (hold := self.hold) is None:
             return False
         # Under gevent the watchdog runs only while the holder sleeps.
         if time.monotonic() - hold.since - hold.watched_s > 10 * watchdog.LOOK_S:
@@ -299,8 +298,7 @@ class WriteLock:
 
     def _drop_hold(self) -> None:
         hold, self.hold = self.hold, None
-        if hold is not None:
-            watchdog.unwatch(hold)
+        watchdog.unwatch(hold)
 
 
 def _milliseconds(seconds: float) -> int:

@@ -171,6 +171,14 @@ def test_skip_locked_passes_over():
             assert queue().filter(name="ada").first() is None
 
 
+def test_a_worker_that_has_found_no_job_goes_on_reading_when_one_arrives():
+    Account.objects.update(balance=1)
+    with transaction.atomic():
+        assert not queue()
+        elsewhere(lambda: create("carl"))
+        assert names() == ["ada", "bob"]
+
+
 def test_a_worker_whose_jobs_are_always_done_already_takes_the_write_lock(monkeypatch):
     """As on a slow machine, where others do each job before this one has seen it locked."""
     for number in range(10):

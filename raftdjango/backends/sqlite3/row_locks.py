@@ -68,12 +68,8 @@ class SQLCompiler(compiler.SQLCompiler):
         self._tables = tables = []
         self._extra = len(extra)
         is_computed = query.combinator or query.distinct or query.group_by is not None
-        if (
-            is_computed
-            or self.having
-            or self.qualify
-            or self.connection.connection.text_factory is not str
-        ):
+        has_factory = self.connection.connection.text_factory is not str
+        if is_computed or self.having or self.qualify or has_factory:
             return extra
         columns = []
         for alias, name in self._tables_to_lock().items():
@@ -163,7 +159,9 @@ class SQLCompiler(compiler.SQLCompiler):
             if wanted is Wanted.SKIP and tries >= TRIES_MAX and time.monotonic() - began > TRIES_S:
                 # On a slow machine each job that it finds is one that another has done since.
                 transaction.take_lock()
-        if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX:
+        if not rows:  # The lock brings a replay, in which a new row would fail a mere reader.
+            transaction.progress.lock_at_next_query = False
+        elif wanted is Wanted.SKIP and len(rows) <= JOBS_MAX:
             # A queue worker may skip any row, so a job that has arrived since must be no conflict.
             # Its replay therefore asks only for the rows that it has locked.
             executed = self.as_sql()[0]
@@ -185,9 +183,8 @@ class SQLCompiler(compiler.SQLCompiler):
 
     @property
     def _has_own_keys(self) -> bool:
-        return bool(self._tables) and self._tables[0].name == self.query.get_meta().db_table.strip(
-            '"'
-        )
+        name = self.query.get_meta().db_table.strip('"')
+        return bool(self._tables) and self._tables[0].name == name
 
     def _any_of(self, rows: list[list[LockedRow]]) -> Q:
         return Q(pk__in=[key[0] if len(key) == 1 else key for key in (row[0].key for row in rows)])

@@ -7,11 +7,15 @@ import sqlite3
 from collections import Counter
 from contextlib import closing
 
+from raftdjango.write_lock.limits import ROWS_LIMIT_S
+
 ALIASES, KEYS = ["default", "other"], [1, 2, 3]
 LOCKS = {"lock": {}, "skip_locked": {"skip_locked": True}, "nowait": {"nowait": True}}
 READ, WRITE = "SELECT value FROM cell WHERE id = ?", "UPDATE cell SET value = ? WHERE id = ?"
 ENDING_S = 1
 """A worker does not wait until the leader has heard that its locks have ended."""
+STALL_S = 2.5
+"""There has been no outage unless some program took half of the election timeout."""
 
 
 class Judge:
@@ -32,7 +36,7 @@ class Judge:
                 yield f"Stock SQLite lets this program through: {program}"
             for step in program["steps"]:
                 is_skipped = step["action"] == "skip_locked" and step.get("value", "") is None
-                if is_skipped and not self._met_row_lock(program, step["alias"]):
+                if is_skipped and not self._was_locked(program, step, step["ended"]):
                     yield f"This program has skipped a row that nobody had locked: {program}"
 
     def _commits(self, alias):
@@ -53,30 +57,44 @@ class Judge:
 
     def _why_failed(self, program):
         """Return what allows a program's failure, or "" if nothing does."""
-        (alias,) = [step["alias"] for step in program["steps"] if step.get("failed")]
-        is_conflict = program["error"].startswith("TransactionConflict")
-        if is_conflict and self._fails_on_stock(program, alias):
-            return "fails on SQLite too"
-        # SQLite ignores select_for_update(), and would fail the program that has asked for the row.
-        if (is_conflict or "nowait=True" in program["error"]) and self._met_row_lock(
-            program, alias
+        (failed,) = [step for step in program["steps"] if step.get("failed")]
+        alias, error = failed["alias"], program["error"]
+        if "nowait=True" in error:
+            return "would not wait" if self._was_locked(program, failed, failed["ended"]) else ""
+        if "or the raftnode was away" in error and any(
+            each["steps"][-1]["ended"] - each["steps"][0]["began"] > STALL_S
+            for each in self._programs
         ):
-            return "met a locked row"
-        if is_conflict and self._was_in_deadlock(program, alias):
-            return "deadlock"
-        return "outage" if "or the raftnode was away" in program["error"] else ""
-
-    def _fails_on_stock(self, program, alias):
-        """The others write at their commits. If the program has the lock then, they would wait."""
-        self._reset(alias)
-        others = sorted(self._commits(alias), key=lambda steps: steps[-1]["began"])
+            return "outage"
+        if not error.startswith("TransactionConflict"):
+            return ""
         # A read may be older than its time says: it came before the commits that it does not show.
         read_at = min(self._overwritten_at(program, alias), default=math.inf)
+        if read_at > failed["ended"]:
+            return ""  # Nothing that it had read has changed.
+        own = steps_of(program, alias)
+        has_expired = any(
+            step["action"] in LOCKS and failed["ended"] - step["began"] > ROWS_LIMIT_S
+            for step in own
+        )
+        is_for_update = failed["action"] in LOCKS or has_expired
+        as_write = {"action": "write", "key": KEYS[0], "value": ""} if is_for_update else {}
+        announced = [step | as_write if step is failed else step for step in own]
+        reasons = {
+            "fails on SQLite too": self._fails_on_stock(own, read_at),
+            # Whoever reads for update must not go on with old rows, and fails as a write would.
+            "would fail at the write": as_write and self._fails_on_stock(announced, read_at),
+            "waited for a locked row": self._waited_for_a_row(program, own),
+            "deadlock": alias == ALIASES[-1] and self._was_in_deadlock(program),
+        }
+        return next((reason for reason, applies in reasons.items() if applies), "")
+
+    def _fails_on_stock(self, steps, read_at):
+        """The others write at their commits. If the program has the lock then, they would wait."""
+        self._reset(alias := steps[0]["alias"])
+        others = sorted(self._commits(alias), key=lambda steps: steps[-1]["began"])
         with closing(self._connect()) as own, closing(self._connect()) as other:
-            for done in steps_of(program, alias):
-                # A query for update must not give old rows, so it fails where a write would.
-                is_write = done.get("failed") and done["action"] in LOCKS
-                step = done | {"action": "write", "value": ""} if is_write else done
+            for step in steps:
                 is_read = step["action"] != "write" and self._mode != "IMMEDIATE"
                 at = min(step["ended"], read_at) if is_read else step["ended"]
                 while others and others[0][-1]["began"] < at:
@@ -112,46 +130,69 @@ class Judge:
         """Yield when the commits began that have replaced a value which the program had read."""
         values, own = dict(self._before[alias]), steps_of(program, alias)
         read = {(step["key"], step.get("value")) for step in own if step["action"] != "write"}
+        fresh_at = self._fresh_at(program, alias)
         for steps in self._commits(alias):
             for step in steps:
                 if step["action"] == "write":
-                    if (step["key"], values[step["key"]]) in read:
+                    if (step["key"], values[step["key"]]) in read and steps[-1]["ended"] > fresh_at:
                         yield steps[-1]["began"]
                     values[step["key"]] = step["value"]
 
-    def _met_row_lock(self, program, alias):
-        """While any row is locked, a writer locks the rows that it changes too."""
-        own = steps_of(program, alias)
-        keys = {step["key"] for step in own if step["action"] != "read"} - {None}
-        parts = [steps_of(each, alias) for each in self._programs if each is not program]
-        beside = [steps for steps in parts if steps and overlap(own, steps, ENDING_S)]
-        locks = [steps for steps in parts if any(step["action"] in LOCKS for step in steps)]
+    def _fresh_at(self, program, alias):
+        """Return the time of the commits that a program must see, since it has had the lock."""
+        begin, first, *_ = steps_of(program, alias)
+        before = {step["action"] for step in program["steps"][: program["steps"].index(first)]}
+        locks_to_read = self._mode is None and first["action"] == "read" and "write" not in before
+        has_lock = self._mode == "IMMEDIATE" or first["action"] in {"write", "lock"}
+        return begin["began"] if has_lock or locks_to_read else -math.inf
+
+    def _waited_for_a_row(self, program, own):
+        """SQLite ignores select_for_update(), and would fail the program that has locked the row.
+
+        A row that is locked after the program has written it holds up the commit.
+        """
         return any(
-            step["key"] in keys
-            and step["action"] != "read"
-            and any(overlap(steps, each, ENDING_S) for each in locks)
-            for steps in beside
-            for step in steps
+            self._was_locked(
+                program, step, (own[-1] if step["action"] == "write" else step)["ended"]
+            )
+            for step in own
+            if step["action"] in {"write", "lock"}
         )
 
-    def _was_in_deadlock(self, program, alias):
+    def _was_locked(self, program, wish, until):
+        """While any row is locked, a writer locks the rows that it changes too."""
+        spans = [
+            (step, [{"began": step["began"], "ended": steps[-1]["ended"]}], each)
+            for each in self._programs
+            for steps in [steps_of(each, wish["alias"])]
+            for step in steps
+        ]
+        locks = [span for step, span, _ in spans if step["action"] in LOCKS]
+        return any(
+            overlap(span, [wish | {"ended": until}], ENDING_S)
+            and any(overlap(span, each, ENDING_S) for each in locks)
+            for step, span, other in spans
+            if other is not program and step["key"] == wish["key"] and step["action"] != "read"
+        )
+
+    def _was_in_deadlock(self, program):
         """Each waited for the database that the other had written. SQLite fails one after a while."""
-        (second,) = set(ALIASES) - {alias}
         return any(
             overlap([mine], [theirs])
-            for mine in self._waits(program, alias, second)
+            for mine in self._waits(program, *reversed(ALIASES))
             for other in self._programs
             if other is not program
-            for theirs in self._waits(other, second, alias)
+            for theirs in self._waits(other, *ALIASES)
         )
 
     def _waits(self, program, held, wanted):
-        """Yield a program's steps in one database, from when it had the lock of another."""
-        is_held = False
+        """Yield the steps that need the lock of one database while the program has another's."""
+        locked = set()
         for step in program["steps"]:
-            if step["alias"] == held:
-                is_held |= step["action"] == "write" or self._mode == "IMMEDIATE"
-            elif is_held and step["alias"] == wanted:
+            if step["action"] == "write" or self._mode == "IMMEDIATE":
+                locked.add(step["alias"])
+            needs_lock = wanted in locked or step["action"] == "lock"
+            if step["alias"] == wanted and needs_lock and held in locked:
                 yield step
 
     def _reset(self, alias):

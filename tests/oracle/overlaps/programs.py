@@ -30,7 +30,7 @@ def cells():
         return {each: list(Cell.objects.using(each).values_list("pk", "value")) for each in ALIASES}
 
 
-def work(name, mode, extra_settings, until):
+def work(name, mode, with_row_locks, extra_settings, until):
     """Run programs until that time of the machine's monotonic clock, and return their steps."""
     for alias in ALIASES:
         connections[alias].close()
@@ -39,7 +39,7 @@ def work(name, mode, extra_settings, until):
     programs = []
     with override_settings(RAFTDJANGO=settings.RAFTDJANGO | extra_settings):
         while not programs or time.monotonic() < until:
-            programs.append(Program(f"{name}/{len(programs)}").run())
+            programs.append(Program(f"{name}/{len(programs)}").run(with_row_locks))
     return programs
 
 
@@ -47,16 +47,18 @@ class Program:
     def __init__(self, name):
         self.name, self.random, self.steps = name, Random(name), []
 
-    def run(self):
+    def run(self, with_row_locks):
+        """Rows are locked in one database only, so in the other no failure has that excuse."""
         random, error = self.random, ""
         aliases = random.sample(ALIASES, random.choice((1, 2)))
-        actions = ["read", "write"] * 2 + [random.choice([*LOCKS])] * (random.random() < 0.3)
+        locks = [random.choice([*LOCKS])] * 2 * (random.random() < 0.3)
         try:
             with ExitStack() as blocks:
                 for number in range(random.randint(2, 5)):
                     alias = random.choice(aliases)
                     if not connections[alias].in_atomic_block:
                         blocks.enter_context(self.block(alias))
+                    actions = ["read", "write"] * 2 + locks * (alias == with_row_locks)
                     self.act(alias, random.choice(actions), random.choice(KEYS), number)
                     time.sleep(random.choice(PAUSES_S))
         except Error as failure:

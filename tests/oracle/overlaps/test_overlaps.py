@@ -11,7 +11,7 @@ from itertools import cycle, islice
 import pytest
 
 from tests.harness import STEADY, Cluster
-from tests.oracle.overlaps.judge import Judge
+from tests.oracle.overlaps.judge import ALIASES, Judge
 
 pytestmark = pytest.mark.cluster
 
@@ -34,7 +34,7 @@ def play(tmp_path_factory):
             seed, before = random.randrange(1_000_000), workers[0].call("cells")
             until = time.monotonic() + ROUND_S
             for number, worker in enumerate(workers):
-                worker.begin("work", f"{seed}/{number}", mode, extra, until)
+                worker.begin("work", f"{seed}/{number}", mode, ALIASES[seed % 2], extra, until)
             programs = [each for worker in workers for each in worker.result()]
             judge = Judge(
                 folder / "stock.sqlite3", mode, programs, before, workers[0].call("cells")

@@ -54,6 +54,7 @@ class ReplicatedStorage(Storage):
             mode,
             read=lambda: bucket.read(bucket.find(name)),
             save=lambda draft: bucket.store(name, File(draft, name)),
+            version=lambda: (file := bucket.tables.find(name)) and file.content,
         )
 
     def exists(self, name: str) -> bool:

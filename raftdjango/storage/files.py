@@ -12,6 +12,7 @@ from contextlib import ExitStack, nullcontext, suppress
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, Any, Self
 
+from django.core.exceptions import SynchronousOnlyOperation
 from django.core.files import File
 
 if TYPE_CHECKING:
@@ -60,6 +61,34 @@ class ContentReader(io.RawIOBase):
         return len(part)
 
 
+class Draft(io.BufferedRandom):
+    """The temporary file of a mode that writes. Like any file, it closes itself when it is dropped.
+
+    That can be after its `StoredFile` is gone, as in `storage.open(name, "w").write(text)`.
+    """
+
+    def __init__(self, name: str, mode: str, save: Callable[[IO[bytes]], object]) -> None:
+        super().__init__(TemporaryFile(mode, buffering=0))  # noqa: SIM115
+        self._name, self._save, self._process = name, save, os.getpid()
+        # The collector of cycles calls this first. It may have interrupted anything, so it must not save.
+        self._unsaved = weakref.finalize(self, _report, name, self._process, "")
+
+    def end(self) -> bool:
+        """Keep `close()` from saving. Return whether it would have."""
+        return self._unsaved.detach() is not None
+
+    def close(self) -> None:
+        """Save a draft that its `StoredFile` has not closed. Nobody may be there for an error."""
+        try:
+            if self.end() and self._process == os.getpid():
+                self.seek(0)
+                self._save(self)
+        except Exception as error:
+            _report(self._name, self._process, f" ({error})")
+        finally:
+            super().close()
+
+
 class StoredFile(File):  # type: ignore[type-arg]
     """A file of a `ReplicatedStorage`.
 
@@ -73,8 +102,10 @@ class StoredFile(File):  # type: ignore[type-arg]
         *,
         read: Callable[[], IO[bytes]],
         save: Callable[[IO[bytes]], object],
+        version: Callable[[], object],
     ) -> None:
-        """`read` opens the stored file, or raises `FileNotFoundError`."""
+        """`read` opens the stored file, or raises `FileNotFoundError`. `version` identifies it."""
+        self._version = version
         self._read = read
         self._save = save
         self.name = name
@@ -96,14 +127,22 @@ class StoredFile(File):  # type: ignore[type-arg]
             binary if "b" in mode else io.TextIOWrapper(binary, encoding or "utf-8", *others)
         )
         self._binary, self.mode = binary, mode
-        # This watches the draft, which outlives `self` in `storage.open(name, "w").write(text)`.
-        self._unsaved = (
-            weakref.finalize(binary, _report, self.name, os.getpid()) if is_draft else None
-        )
 
-    def _draft(self, mode: str) -> IO[bytes]:
+    def _draft(self, mode: str) -> Draft:
+        save, version, opened = self._save, self._version, object()
+        with suppress(SynchronousOnlyOperation):  # Async code may open a file, but not close it.
+            opened = version()
+
+        def save_late(draft: IO[bytes]) -> None:
+            # A traceback can keep a half-written draft until after the next attempt.
+            if version() != opened:
+                raise OSError("the stored file may have changed since")
+            save(draft)
+
         with ExitStack() as on_error:
-            draft = on_error.enter_context(TemporaryFile("a+b" if "a" in mode else "w+b"))
+            draft = Draft(str(self.name), "a+b" if "a" in mode else "w+b", save_late)
+            on_error.enter_context(draft)
+            on_error.callback(draft.end)
             if "w" not in mode:
                 with suppress(FileNotFoundError) if "a" in mode else nullcontext():
                     shutil.copyfileobj(self._read(), draft)
@@ -161,18 +200,14 @@ class StoredFile(File):  # type: ignore[type-arg]
 
     def _end_draft(self) -> bool:
         """Return whether there was a draft that is neither saved nor given up."""
-        return self._unsaved is not None and self._unsaved.detach() is not None
+        return isinstance(self._binary, Draft) and self._binary.end()
 
 
-def _report(name: str | None, process: int) -> None:
-    """Say that a draft is lost.
-
-    It is not saved now: it may be half written, and the garbage collector may have interrupted a
-    transaction.
-    """
+def _report(name: str, process: int, why: str) -> None:
     if process == os.getpid():
         logger.error(
-            "Nothing was saved to %r: the file was opened for writing, and its close() was never "
+            "Nothing was saved to %r%s: the file was opened for writing, and its close() was never "
             "called. Write it in a block of `with storage.open(...)`.",
             name,
+            why,
         )

@@ -1,7 +1,10 @@
 """`ReplicatedStorage` behaves as Django's storage on a disk does, and leaves nothing behind."""
 
 import errno
+import gc
+import gzip
 import io
+import json
 import tempfile
 import zipfile
 from contextlib import ExitStack, suppress
@@ -256,17 +259,59 @@ def test_an_open_file_behaves_as_one_on_a_disk(storage, tmp_path, use):
     assert outcome(storage) == outcome(FileSystemStorage(tmp_path))
 
 
+def compress(file):
+    with gzip.GzipFile(fileobj=file, mode="wb", filename="", mtime=0) as packed:
+        packed.write(b"new")
+
+
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-@pytest.mark.parametrize(("mode", "data"), [("wb", b"new"), ("a", "new")])
-def test_a_file_that_is_never_closed_says_that_it_was_not_saved(storage, caplog, mode, data):
-    storage.open("a", mode).write(data)
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda each: each.open("a", "wb").write(b"new"),
+        lambda each: each.open("a", "a").write("new"),
+        lambda each: each.open("b", "w").writelines(["one", "two"]),
+        lambda each: each.open("a", "r+b").write(b"x"),
+        lambda each: json.dump({"a": 1}, each.open("a", "w")),
+        lambda each: compress(each.open("a", "wb")),
+    ],
+)
+def test_a_file_that_is_dropped_is_saved_as_on_a_disk(storage, tmp_path, caplog, use):
+    disk = FileSystemStorage(tmp_path)
+    for each in (storage, disk):
+        each.save("a", ContentFile(b"old"))
+        use(each)
+    assert tree(storage) == tree(disk)
+    assert not caplog.records
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("mode", ["w", "a+"])
+@pytest.mark.parametrize("why", ["replaced", "deleted", "in a cycle"])
+def test_a_file_that_is_dropped_late_says_that_it_was_not_saved(storage, caplog, mode, why):
+    storage.save("a", ContentFile(b"old"))
+    file = storage.open("a", mode)
+    file.write("half")
+    if why == "replaced":
+        written(storage.open("a", "w"), "whole")
+    elif why == "deleted":
+        storage.delete("a")
+    else:
+        file.itself = file
+    before = tree(storage)
+    del file
+    gc.collect()
+    assert tree(storage) == before
     (record,) = caplog.records
     assert record.levelname == "ERROR"
     assert "Nothing was saved to 'a'" in record.message
-    with storage.open("a", mode) as file:
-        file.write(data)
-    with suppress(KeyError), storage.open("a", mode):
+
+
+def test_a_block_that_raises_leaves_the_stored_file(storage, caplog):
+    with storage.open("a", "w") as file:
+        file.write("new")
+    with suppress(KeyError), storage.open("a", "w"):
         raise KeyError
     del file
     assert tree(storage) == {"a": b"new"}
-    assert len(caplog.records) == 1
+    assert not caplog.records

@@ -18,12 +18,14 @@ from raftdjango.transaction.waiting import applied_index
 from tests.backend.models import Account
 
 pytestmark = pytest.mark.django_db(transaction=True)
+ALL = "SELECT * FROM backend_account"
 
 
 @pytest.fixture(autouse=True)
 def _as_with_nodes(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     Account.objects.bulk_create(Account(name=name) for name in ("ada", "bob"))
     monkeypatch.setattr(base, "may_keep_file_open", lambda alias: True)
+    monkeypatch.setattr(idle_connections, "serves_requests", True)
     connection.close()
     yield
     connection.close()
@@ -107,3 +109,28 @@ def test_what_is_held_is_closed_as_on_stock_sqlite() -> None:
         held.execute("SELECT 1")
     with pytest.raises(ProgrammingError, match="closed database"):
         cursor.execute("SELECT 1")
+
+
+def test_a_process_that_serves_no_requests_has_the_drivers_connection(monkeypatch) -> None:
+    def count() -> int:
+        return len(sqlite3.Cursor(connection.connection).execute(ALL).fetchall())
+
+    monkeypatch.setattr(idle_connections, "serves_requests", False)
+    for _ in range(2):
+        connection.ensure_connection()
+        assert count() == 2
+        connection.close()
+    first, held = request(lambda: connection.connection)
+    assert held is first
+    second, _ = request(bool)
+    assert second is not first
+    assert request(bool)[0] is second
+
+
+def test_the_driver_says_what_it_takes_in_place_of_the_proxy() -> None:
+    connection.ensure_connection()
+    with pytest.raises(TypeError, match=r"not a proxy: pass its cursor\(\)\.connection"):
+        sqlite3.Cursor(connection.connection)
+    assert (
+        len(sqlite3.Cursor(connection.connection.cursor().connection).execute(ALL).fetchall()) == 2
+    )

@@ -6,8 +6,9 @@ while it has the write lock. That doubles the time of a page.
 
 A kept connection follows the data and the schema as a persistent one does. It is kept only if the
 next request could not tell it from a new one, and nothing of the last request can still reach it.
-So a request never gets the connection itself, but a `Loan`, to which its cursors refer too. The
-connection is kept if the loan has ceased to exist, and has never given out a part of it.
+So a request gets a `Loan`, to which its cursors refer too. The connection is kept if the loan has
+ceased to exist, and has never given out a part of it. C code does not take a loan, so a process
+that serves no requests, such as a command or a script, gets the connection itself.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ import atexit
 import sqlite3
 import weakref
 from collections import deque
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+
+from django.core.signals import request_started
 
 from raftdjango.backends.sqlite3 import forking
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
@@ -42,7 +46,8 @@ class Loan:
     def __getattribute__(self, name: str) -> Any:
         reusable = object.__getattribute__(self, "_reusable")
         found = getattr(reusable.local.connection, name)
-        reusable.is_exposed |= name not in HARMLESS and name != "__class__"  # for `isinstance()`
+        if name not in HARMLESS and name != "__class__":  # for `isinstance()`
+            reusable.is_exposed = True
         return found
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -56,6 +61,10 @@ class Loan:
 
     def __exit__(self, *error: object) -> Any:
         return self.__getattribute__("__exit__")(*error)
+
+
+# The driver refuses a loan with "must be sqlite3.Connection, not" and this name.
+Loan.__name__ = "a proxy: pass its cursor().connection"
 
 
 class HoldingCursor(ReplicatedCursor):
@@ -79,6 +88,9 @@ class Reusable:
 
     def lend(self) -> Any:
         """Return what stands for the connection until Django closes it."""
+        if not idle_connections.serves_requests:
+            self.is_exposed = True
+            return self.local.connection
         loan = Loan(self)
         self._loan = weakref.ref(loan)
         return loan
@@ -86,7 +98,7 @@ class Reusable:
     def make_as_new(self) -> bool:
         """Clear what a request has left behind. Return False if the connection must be closed."""
         local = self.local
-        is_held = self._loan() is not None or self.is_exposed
+        is_held = self.is_exposed or self._loan() is not None
         if is_held or local.connection.in_transaction or local.guard.has_set_pragma:
             return False
         if local.connection.total_changes != self._changes:
@@ -107,9 +119,14 @@ class IdleConnections:
 
     def __init__(self) -> None:
         self._idle: dict[str, deque[Reusable]] = {}
+        self.serves_requests = False
+
+    def note_request(self, **kwargs: object) -> None:
+        self.serves_requests = True
 
     def give_back(self, alias: str, reusable: Reusable) -> None:
         """Keep a connection, or close it if enough are idle or it is not as new."""
+        self.note_request()  # Workers of tasks send no signal, and only close their connections.
         idle = self._idle.setdefault(alias, deque())
         if len(idle) < IDLE_MAX and reusable.make_as_new():
             idle.append(reusable)
@@ -133,12 +150,12 @@ class IdleConnections:
     forget_parent = close
 
     def _pop(self, alias: str) -> Reusable | None:
-        try:
+        with suppress(LookupError):
             return self._idle[alias].pop()
-        except LookupError:
-            return None
+        return None
 
 
 idle_connections = IdleConnections()
 forking.notice(idle_connections)
+request_started.connect(idle_connections.note_request)
 atexit.register(idle_connections.close)

@@ -1,8 +1,8 @@
-"""Every patch of Django, and every private name of Django that raftdjango uses, by feature.
+"""Every patch of Django, and the private or undocumented names of it that raftdjango uses.
 
 A feature's patches are made once the project needs it, and only if Django has all its names.
 Otherwise `checks/django_internals.py` says what is lost. So no module that `django.setup()` imports
-may look up one of these names while it is being imported. docs/ref/django.md lists the patches, and
+may look up a feature's name while it is being imported. docs/ref/django.md lists the patches, and
 tests/operator/test_django_internals.py holds the code and that page to this table.
 
 A name is written in one of two ways, both without the leading `django.`:
@@ -90,6 +90,24 @@ def _of(owner: str, *names: str) -> tuple[str, ...]:
     return tuple(owner + name for name in names)
 
 
+BUILT_ON = (
+    "db.backends.base.base:BaseDatabaseWrapper",
+    *_of("db.backends.sqlite3.base:", "DatabaseWrapper", "SQLiteCursorWrapper"),
+    "db.backends.sqlite3.base:FORMAT_QMARK_REGEX",
+    "db.backends.sqlite3.client:DatabaseClient",
+    "db.backends.sqlite3.creation:DatabaseCreation",
+    "db.backends.sqlite3.features:DatabaseFeatures",
+    "db.backends.sqlite3.operations:DatabaseOperations",
+    "db.backends.sqlite3.schema:DatabaseSchemaEditor",
+    "db.backends.utils:strip_quotes",
+    *_of("db.models.sql.compiler:SQL", "Compiler", "AggregateCompiler", "DeleteCompiler"),
+    *_of("db.models.sql.compiler:SQL", "InsertCompiler", "UpdateCompiler"),
+    *_of("db.models.sql.constants:", "CURSOR", "MULTI", "SINGLE"),
+    "db.models.sql.query:Query",
+    "db.utils:DatabaseErrorWrapper",
+)
+"""What the backend imports, mostly to derive from it. Without one, the import's error names it."""
+
 FEATURES = (
     # -- the backend ----------------------------------------------------------------------------
     Feature(
@@ -98,7 +116,16 @@ FEATURES = (
             *_of(
                 "db.backends.base.base:BaseDatabaseWrapper.",
                 *("_close", "_commit", "_prepare_cursor", "_rollback", "_set_autocommit"),
-                "close_if_health_check_failed",
+                *("close_if_health_check_failed", "close_if_unusable_or_obsolete"),
+                *("chunked_cursor", "create_cursor", "get_connection_params", "get_new_connection"),
+                *("set_autocommit", "set_rollback", "wrap_database_errors"),
+            ),
+            *_of("db.backends.base.base#", "close_at", "closed_in_transaction", "errors_occurred"),
+            *_of("db.backends.base.base#", "in_atomic_block", "run_on_commit"),
+            "db.backends.sqlite3.base:SQLiteCursorWrapper.convert_query",
+            *_of(
+                "db.backends.base.operations:BaseDatabaseOperations.",
+                *("bulk_batch_size", "compiler_module", "execute_sql_flush"),
             ),
             *_of("db.backends.base.base#", "atomic_blocks", "commit_on_exit", "needs_rollback"),
             *_of("db.backends.sqlite3.base#", "init_commands", "transaction_mode"),
@@ -115,7 +142,34 @@ FEATURES = (
         "keep automatic keys and `Now()` the same when a transaction is replayed",
         uses=(
             *_of("db.models.sql.compiler:SQLInsertCompiler.", "assemble_as_sql", "pre_save_val"),
+            *_of("db.models.sql.compiler:SQLCompiler.", "as_sql", "compile", "execute_sql"),
+            *("db.models.sql.compiler#returning_fields", "db.models.sql.subqueries#on_conflict"),
             "db.models.expressions:DatabaseDefault",
+        ),
+        guards_data=True,
+    ),
+    Feature(
+        "lock the rows of `select_for_update()`",
+        uses=(
+            "db.backends.base.operations:BaseDatabaseOperations.for_update_sql",
+            *_of(
+                "db.models.sql.compiler:SQLCompiler.",
+                *("get_extra_select", "get_select_for_update_of_arguments"),
+            ),
+            *_of("db.models.sql.compiler#", "having", "qualify"),
+            *_of(
+                "db.models.sql.query#",
+                *("add_q", "clear_limits", "set_limits", "combinator", "explain_info", "group_by"),
+                *("alias_map", "alias_refcount", "extra_tables", "table_map"),
+                *("select_for_update_nowait", "select_for_update_skip_locked"),
+            ),
+        ),
+        guards_data=True,
+    ),
+    Feature(
+        "open the database for reading in `dbshell`",
+        uses=_of(
+            "db.backends.base.client:BaseDatabaseClient.", "runshell", "settings_to_cmd_args_env"
         ),
         guards_data=True,
     ),
@@ -132,9 +186,12 @@ FEATURES = (
     # -- migrations -----------------------------------------------------------------------------
     Feature(
         "rebuild a table in one transaction while the site writes to it",
-        uses=_of(
-            "db.backends.sqlite3.schema:DatabaseSchemaEditor.",
-            *("_alter_many_to_many", "_remake_table"),
+        uses=(
+            *_of(
+                "db.backends.sqlite3.schema:DatabaseSchemaEditor.",
+                *("_alter_many_to_many", "_remake_table"),
+            ),
+            *_of("db.backends.base.schema#", "atomic_migration", "collect_sql"),
         ),
         guards_data=True,
     ),
@@ -246,6 +303,12 @@ FEATURES = (
         guards_data=True,
     ),
     Feature(
+        "have each shard count its automatic keys in a range of its own",
+        uses=("db.backends.base.operations:BaseDatabaseOperations.sequence_reset_by_name_sql",),
+        when=_installed("raftdjango.shards"),
+        guards_data=True,
+    ),
+    Feature(
         "check the admin's options for joins between a shard and another database",
         uses=("contrib.admin.sites:all_sites", "contrib.admin.sites#_registry"),
         when=_installed("raftdjango.shards", "django.contrib.admin"),
@@ -257,8 +320,10 @@ FEATURES = (
             *_of(
                 "db.backends.base.creation:BaseDatabaseCreation.",
                 *("_clone_test_db", "_create_test_db", "_destroy_test_db", "_get_test_db_name"),
-                "_get_database_display_str",
+                *("_get_database_display_str", "get_test_db_clone_settings", "set_as_test_mirror"),
+                "setup_worker_connection",
             ),
+            "db.backends.base.base#savepoint_ids",
             "db.transaction#_from_testcase",
         ),
     ),

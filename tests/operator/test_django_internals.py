@@ -10,7 +10,9 @@ import sys
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
+from inspect import isfunction, ismodule
 from pathlib import Path
+from pkgutil import resolve_name
 from types import FunctionType
 from typing import Any
 
@@ -21,7 +23,7 @@ from django.test import override_settings
 
 from raftdjango.checks import check_django
 from raftdjango.patches import table
-from raftdjango.patches.table import FEATURES, NEWEST_TESTED
+from raftdjango.patches.table import BUILT_ON, FEATURES, NEWEST_TESTED
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ROOT / "raftdjango"
@@ -52,8 +54,10 @@ def last_part(name: str) -> str:
 
 NAMES = sorted({name for feature in FEATURES for name in feature.names})
 KNOWN = set(map(last_part, NAMES))
-REMOVABLE = sorted(KNOWN - {"ready"})
-"""Without `AppConfig.ready()`, nothing of an app would run, not even its checks."""
+REMOVABLE = sorted(KNOWN - {"ready", "compile"})
+"""Without `AppConfig.ready()`, no check of an app would run. Django calls `re.compile()` too."""
+UNDOCUMENTED = ("django.db.backends.", "django.db.models.sql", "django.db.utils")
+"""The packages whose names count as internal, also without an underscore."""
 
 
 # -- the code keeps to the table ------------------------------------------------------------------
@@ -151,6 +155,34 @@ def test_the_table_has_every_private_name_that_the_code_uses_and_no_other() -> N
     assert not unknown, "Add them to patches/table.py or, if they are not Django's, to OF_OTHERS."
     patched = {last_part(name) for feature in FEATURES for name in feature.patches}
     assert {name for name in KNOWN if name[0] == "_"} - patched <= {name for _, name in used}
+
+
+def test_the_table_has_what_the_code_takes_from_undocumented_packages() -> None:
+    used = set()
+    for tree in sources().values():
+        imported = imported_from_django(tree)
+        inner = {name for name, dotted in imported.items() if dotted.startswith(UNDOCUMENTED)}
+        modules = {name for name in inner if ismodule(resolve_name(imported[name]))}
+        used |= {last_part(imported[name]) for name in inner - modules}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") in modules:
+                used.add(node.attr)
+    assert used - KNOWN <= set(map(last_part, BUILT_ON))
+    assert all(map(table._exists, BUILT_ON))
+
+
+def test_the_table_has_every_undocumented_method_that_the_code_overrides() -> None:
+    """If Django renames one, ours is no longer called, and nothing fails."""
+    overridden = set()
+    for file in sources():
+        for kind in vars(import_module(module_of(file))).values():
+            bases = kind.__mro__ if issubclass(type(kind), type) else ()
+            ours = [each for each in bases if each.__module__.startswith("raftdjango.")]
+            theirs = [each for each in bases if each.__module__.startswith(UNDOCUMENTED)]
+            methods = {name for each in ours for name, it in vars(each).items() if isfunction(it)}
+            overridden |= methods & {name for each in theirs for name in vars(each)}
+    documented = {"create_model", "create_test_db", "execute", "executemany"}
+    assert {name for name in overridden if name[:2] != "__"} - documented <= KNOWN
 
 
 @pytest.mark.parametrize(

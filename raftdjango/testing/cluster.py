@@ -2,14 +2,13 @@
 
 Every proposal is encoded, decoded and applied, one at a time, through a second connection to the
 same file. So a test exercises the whole way of a write except for the network. Inside Django's
-`TestCase` the entry is applied on the test's own connection instead (`testcase.py`). A forked
-child uses its parent's cluster (`forks.py`).
+`TestCase` the entry is applied on the test's own connection instead (`testcase.py`). A child
+process uses its parent's cluster (`children.py`).
 """
 
 from __future__ import annotations
 
 import os
-import socket
 import threading
 import time
 from contextlib import ExitStack, contextmanager
@@ -41,7 +40,7 @@ from raftdjango.node.status.summary import summarize
 from raftdjango.sql.schema import has_table
 from raftdjango.system_tables.events import WATCHERS
 from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
-from raftdjango.testing import forks, injection
+from raftdjango.testing import children, injection
 from raftdjango.testing.applier import verify_digest
 from raftdjango.testing.leader import InProcessLeader
 from raftdjango.testing.testcase import CommitterUnderTest, FreshnessUnderTest, in_test_case
@@ -91,6 +90,22 @@ class InProcessCluster:
         with cls._lock:
             cls._allowed.add(_absolute(path))
         cls.of(path)
+
+    @classmethod
+    def inherit(cls, path: str, address: str) -> None:
+        """In a spawned process, use the cluster that the process at this address has of the file."""
+        with cls._lock:
+            if (path := _absolute(path)) not in cls._allowed:
+                cls._allowed.add(path)
+                cls._all[path] = _of_parent(address, path)
+
+    @classmethod
+    def address(cls) -> str:
+        """Return where spawned processes reach the clusters of this one."""
+        with cls._lock:
+            address = _door.open()
+            _door.serve()
+        return address
 
     @classmethod
     def of(cls, path: str) -> InProcessCluster:
@@ -153,9 +168,9 @@ class InProcessCluster:
 
 
 class _OfParent:
-    """In a forked child, stands for a cluster of the parent, or for its leader or a method."""
+    """In a child process, stands for a cluster of the parent, or for its leader or a method."""
 
-    def __init__(self, parent: forks.Parent, path: str, name: str = "") -> None:
+    def __init__(self, parent: children.Parent, path: str, name: str = "") -> None:
         self.parent, self.path, self._name = parent, path, name
 
     def __getattr__(self, name: str) -> _OfParent:
@@ -165,6 +180,10 @@ class _OfParent:
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.parent.call(self.path, self._name, args, kwargs)
+
+
+def _of_parent(address: str, path: str) -> InProcessCluster:
+    return cast("InProcessCluster", _OfParent(children.Parent(address), path))
 
 
 @contextmanager
@@ -185,6 +204,9 @@ def _answering() -> Iterator[Callable[..., Any]]:
             leader.unlock(token, keep_rows=False)
 
 
+_door = children.Door(_answering)
+
+
 class _Forking:
     """Leaves this process's clusters to the parent when it forks."""
 
@@ -197,27 +219,22 @@ class _Forking:
         ]
         for cluster in self._own:
             self._locks.enter_context(cluster.in_use)
-        self._doors = socket.socketpair() if self._own else ()
+        self._address = _door.open() if self._own else ""
 
     def in_parent(self) -> None:
         with self._locks:
-            if self._doors:
-                self._doors[1].close()
-                forks.serve(self._doors[0], _answering)
+            _door.serve()
 
     def in_child(self) -> None:
         with self._locks:
+            _door.forget()
             for cluster in InProcessCluster._all.values():
                 if isinstance(cluster, _OfParent):
                     cluster.parent.forget_lines()
-            if self._doors:
-                self._doors[0].close()
-                parent = forks.Parent(self._doors[1])
-                for cluster in self._own:
-                    # While it is open, SQLite takes the parent's locks on the file for the child's.
-                    cluster.connection.close()
-                    of_parent = cast("InProcessCluster", _OfParent(parent, cluster.path))
-                    InProcessCluster._all[cluster.path] = of_parent
+            for cluster in self._own:
+                # While it is open, SQLite takes the parent's locks on the file for the child's.
+                cluster.connection.close()
+                InProcessCluster._all[cluster.path] = _of_parent(self._address, cluster.path)
 
 
 if hasattr(os, "register_at_fork"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import json
 import os
 import shutil
 import sqlite3
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - a folder of our own is made in it
 _PREFIX = f"raftdjango-test-{os.getuid() if hasattr(os, 'getuid') else 0}"
 _RUN = os.getpid()
+_NAMED = "RAFTDJANGO_TEST_DATABASES"
+"""The environment variable that tells spawned processes the address of each named test database."""
 
 
 class DatabaseCreation(creation.DatabaseCreation):
@@ -76,12 +79,29 @@ class DatabaseCreation(creation.DatabaseCreation):
         if folder.name.startswith(_PREFIX):
             _remove_abandoned(folder.parent)
             folder.mkdir(exist_ok=True)
+        if not Path(self._get_test_db_name()).exists():
+            verbosity = 0  # Django would say that it destroys an old one.
         name: str = super()._create_test_db(verbosity, autoclobber, keepdb)  # type: ignore[misc]
         if not keepdb:
             _remove(name)
-        self._switch_to_tests()
-        _cluster().InProcessCluster.allow(name)
+        self._serve(name)
         return name
+
+    def _serve(self, name: str) -> None:
+        """Have this process apply the file's writes, also those of processes that know its name."""
+        self._switch_to_tests()
+        clusters = _cluster().InProcessCluster
+        clusters.allow(name)
+        if not Path(name).parent.name.startswith(_PREFIX):
+            os.environ[_NAMED] = json.dumps(_named() | {_key(name): clusters.address()})
+
+    def follow_parent(self) -> None:
+        """Enter test mode if a test has started this process, and it opens that test's database."""
+        if _NAMED in os.environ and self.connection.alias not in substitutes:
+            name = str(self.connection.settings_dict["NAME"])
+            if (address := _named().get(_key(name))) is not None:
+                _cluster().InProcessCluster.inherit(name, address)
+                self._switch_to_tests()
 
     def _switch_to_tests(self) -> None:
         substitutes[self.connection.alias] = _cluster().PARTS
@@ -97,8 +117,7 @@ class DatabaseCreation(creation.DatabaseCreation):
     def set_as_test_mirror(self, primary_settings_dict: dict[str, Any]) -> None:
         """Have a mirror's writes applied in this process too."""
         super().set_as_test_mirror(primary_settings_dict)
-        self._switch_to_tests()
-        _cluster().InProcessCluster.allow(str(primary_settings_dict["NAME"]))
+        self._serve(str(primary_settings_dict["NAME"]))
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         if test_database_name:
@@ -106,6 +125,8 @@ class DatabaseCreation(creation.DatabaseCreation):
                 substitutes.pop(self.connection.alias, None)
                 self._reconnect()
             _remove(test_database_name)
+            if (named := _named()).pop(_key(test_database_name), None) is not None:
+                os.environ[_NAMED] = json.dumps(named)
             folder = Path(test_database_name).parent
             if folder.name.startswith(_PREFIX) and not any(folder.iterdir()):
                 folder.rmdir()
@@ -185,9 +206,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         settings = self.get_test_db_clone_settings(str(_worker_id))
         # The dictionary is changed in place, so that other threads connect to the clone too.
         self.connection.settings_dict.update(settings)
-        self.connection.close()
-        self._switch_to_tests()
-        _cluster().InProcessCluster.allow(str(settings["NAME"]))
+        self._serve(str(settings["NAME"]))
         if os.environ.get("RUNNING_DJANGOS_TEST_SUITE") == "true":
             self.mark_expected_failures_and_skips()
 
@@ -197,6 +216,14 @@ def _cluster() -> ModuleType:
     from raftdjango.testing import cluster
 
     return cluster
+
+
+def _named() -> dict[str, str]:
+    return dict(json.loads(os.environ.get(_NAMED, "{}")))
+
+
+def _key(name: str) -> str:
+    return os.path.normpath(Path(name).absolute())
 
 
 def _remove(name: Any) -> None:

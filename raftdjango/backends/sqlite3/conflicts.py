@@ -105,20 +105,17 @@ def locked_here(waited_s: float) -> TransactionConflict:
 
 def broken_off(error: BaseException) -> TransactionConflict:
     """Describe a transaction that has met an error while it packed its journal."""
-    conflict = TransactionConflict(
-        f"The whole transaction was rolled back after an error in a large write ({error!r}), so "
-        "nothing can follow in it. Nothing was written."
-    )
-    conflict.__cause__ = error
-    return conflict
+    what = f"The whole transaction was rolled back after an error in a large write ({error!r})"
+    return _ended(what, error)
 
 
 def rolled_back(error: sqlite3.Error | MemoryError) -> TransactionConflict:
     """Describe a transaction that SQLite has rolled back itself, as for ON CONFLICT ROLLBACK."""
-    reason = str(error) or "out of memory"
-    conflict = TransactionConflict(
-        f"SQLite has rolled back the whole transaction after an error in it ({reason}), so nothing "
-        "can follow in it. Nothing was written."
-    )
-    conflict.__cause__ = error
+    what = "SQLite has rolled back the whole transaction after an error in it"
+    return _ended(f"{what} ({str(error) or 'out of memory'})", error)
+
+
+def _ended(what: str, cause: BaseException) -> TransactionConflict:
+    conflict = TransactionConflict(f"{what}, so nothing can follow in it. Nothing was written.")
+    conflict.__cause__ = cause
     return conflict

@@ -37,9 +37,7 @@ class Mode(NamedTuple):
 
 _OF_SETTINGS = {Mode(), Mode(DEFERRED)}
 """`transaction_mode()` gives neither of these, since it lifts the limit."""
-_chosen: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar(
-    "raftdjango_modes", default=()
-)
+_chosen: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar("raft_modes", default=())
 
 
 @contextmanager

@@ -135,24 +135,20 @@ class IdleConnections:
 
     def take(self, alias: str, file: DatabaseFile, options: object) -> Reusable | None:
         """Return the newest connection that is as good as a new one, if there is one."""
-        while reusable := self._pop(alias):
-            if reusable.stands_for(file, options):
-                return reusable
-            reusable.local.connection.close()
+        with suppress(LookupError):
+            while not (reusable := self._idle[alias].pop()).stands_for(file, options):
+                reusable.local.connection.close()
+            return reusable
         return None
 
     def close(self) -> None:
         """Close all idle connections. A forked child does too: no thread was using them."""
-        for alias in list(self._idle):
-            while reusable := self._pop(alias):
-                reusable.local.connection.close()
+        for idle in list(self._idle.values()):
+            with suppress(IndexError):
+                while True:
+                    idle.pop().local.connection.close()
 
     forget_parent = close
-
-    def _pop(self, alias: str) -> Reusable | None:
-        with suppress(LookupError):
-            return self._idle[alias].pop()
-        return None
 
 
 idle_connections = IdleConnections()

@@ -47,8 +47,7 @@ class SQLCompiler(compiler.SQLCompiler):
     _extra = 0
     """How many columns follow those that the queryset has selected."""
     _tables: Sequence[Table] = ()
-    """The tables whose keys are among those columns. The table of the query's model is the first.
-    """
+    """The tables whose keys are among those columns. That of the query's model is the first."""
 
     def as_sql(self, *args: Any, **kwargs: Any) -> Any:
         """Compile the query. In autocommit, ignore `select_for_update()` as stock Django does."""
@@ -105,12 +104,8 @@ class SQLCompiler(compiler.SQLCompiler):
     def execute_sql(self, result_type: Any = MULTI, *args: Any, **kwargs: Any) -> Any:
         """Run the query, and lock its rows if it has `select_for_update()` inside a transaction."""
         query = self.query
-        if (
-            not query.select_for_update
-            or query.explain_info
-            or result_type not in {MULTI, SINGLE}
-            or self.connection.get_autocommit()
-        ):
+        locks = query.select_for_update and not query.explain_info
+        if not locks or result_type not in {MULTI, SINGLE} or self.connection.get_autocommit():
             return super().execute_sql(result_type, *args, **kwargs)
         self.connection.ensure_connection()
         transaction = replication_of(self.connection).transaction
@@ -137,9 +132,7 @@ class SQLCompiler(compiler.SQLCompiler):
             if cursor is None:  # Django knows that the result is empty.
                 return []
             with closing(cursor):
-                rows: list[Any] = (
-                    cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall()
-                )
+                rows = list(cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall())
             can_lock = self._has_own_keys if wanted is Wanted.SKIP else self._tables
             if not can_lock and wanted is not Wanted.WAIT:
                 transaction.progress.history.forget(cursor.answer)
@@ -152,10 +145,8 @@ class SQLCompiler(compiler.SQLCompiler):
             if taken == []:
                 break
             if taken:
-                others = set(taken)
-                self._narrow(
-                    ~self._any_of([row for row in table_rows if not others.isdisjoint(row)])
-                )
+                refused = itertools.filterfalse(set(taken).isdisjoint, table_rows)
+                self._narrow(~self._any_of(list(refused)))
             if wanted is Wanted.SKIP and tries >= TRIES_MAX and time.monotonic() - began > TRIES_S:
                 # On a slow machine each job that it finds is one that another has done since.
                 transaction.take_lock()

@@ -12,16 +12,14 @@ import os
 import threading
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from django.db import OperationalError
 
 from raftdjango.wire.worker_pb2 import LockState, Note
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raftdjango.backends.sqlite3.write_lock import LockHold
+    from raftdjango.backends.sqlite3.write_lock import LockHold, WriteLock
     from raftdjango.client import NodeClient
 
 logger = logging.getLogger("raftdjango.client")
@@ -31,17 +29,6 @@ LOOK_S = 0.025
 IDLE_LOOKS = 200
 """The thread ends after so many checks without a holder."""
 
-
-class Holder(NamedTuple):
-    """What the watchdog needs of the transaction that has the lock."""
-
-    alias: str
-    new_client: Callable[[], NodeClient]
-    ask_to_yield: Callable[[LockHold, float | None], None]
-    """Has the transaction yield if it has been idle for so many seconds, or with None at once."""
-    idle_s: Callable[[], float]
-
-
 _watched: set[LockHold] = set()
 _threads: dict[str, threading.Thread] = {}
 """By alias. Neither has a lock, for which a signal handler or a forked child could wait for ever."""
@@ -49,10 +36,9 @@ _threads: dict[str, threading.Thread] = {}
 
 def watch(hold: LockHold) -> None:
     """Watch a transaction that has just got the write lock."""
-    alias = hold.holder.alias
     _watched.add(hold)
-    if alias not in _threads or not _threads[alias].is_alive():
-        _start(alias)
+    if (thread := _threads.get(hold.alias)) is None or not thread.is_alive():
+        _start(hold.alias)
 
 
 def unwatch(hold: LockHold | None) -> None:
@@ -72,7 +58,7 @@ def _start(alias: str) -> None:
 
 
 def _holds(alias: str) -> list[LockHold]:
-    return [hold for hold in _watched.copy() if hold.holder.alias == alias]
+    return [hold for hold in _watched.copy() if hold.alias == alias]
 
 
 def _run(alias: str) -> None:
@@ -94,7 +80,7 @@ def _run(alias: str) -> None:
         _start(alias)
 
 
-def _look(hold: LockHold, holder: Holder) -> None:
+def _look(hold: LockHold, holder: WriteLock) -> None:
     held_s = time.monotonic() - hold.since
     if held_s < LOOK_S:
         return

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+import weakref
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -60,10 +61,10 @@ class LockHold:
     reader_idle_s: float | None
     """How long the holder may be idle until it writes. None if the same limits hold for both."""
     read_until: float | None
-    """When a holder that has only read must yield. None until it has done what it needed the lock
-    for, which may take a long replay.
-    """
-    holder: watchdog.Holder
+    """When a holder that has only read must yield. None until its replay and query are done."""
+    alias: str
+    holder: WriteLock
+    """A weak proxy, so that the locks of a thread end with it."""
     thread: int
     deciding: threading.RLock = field(default_factory=threading.RLock)
     """Keeps the first write and the watchdog's release of a reader apart."""
@@ -106,7 +107,7 @@ class WriteLock:
     """Takes and releases the write lock and the row locks for one connection's transactions."""
 
     ask_to_yield: Callable[[LockHold, float | None], None]
-    """The watchdog calls this from its own thread. The transaction sets it."""
+    """Yields if the transaction has been idle for so long, or at once. The transaction sets it."""
     idle_s: Callable[[], float]
     """Likewise. It returns for how long the transaction has executed no statement."""
 
@@ -118,9 +119,7 @@ class WriteLock:
         client: Callable[[], NodeClient],
         new_client: Callable[[], NodeClient],
     ) -> None:
-        self._alias = alias
-        self._client = client
-        self._new_client = new_client
+        self._alias, self._client, self.new_client = alias, client, new_client
         self.timeout_s = timeout_s
         """The database's `OPTIONS["timeout"]`."""
         self.token = b""
@@ -178,7 +177,8 @@ class WriteLock:
                 is_firm,
                 reader_idle_s,
                 now + READER_LIMIT_S if optional else None,
-                watchdog.Holder(alias, self._new_client, self.ask_to_yield, self.idle_s),
+                alias,
+                weakref.proxy(self),
                 threading.get_ident(),
             )
             watchdog.watch(self.hold)
@@ -202,9 +202,7 @@ class WriteLock:
         """
         mine = watchdog.held_by(threading.get_ident())
         aliases = list(django_settings.DATABASES) if mine else []
-        later = [
-            each for each in mine if each.holder.alias in aliases[aliases.index(self._alias) + 1 :]
-        ]
+        later = [each for each in mine if each.alias in aliases[aliases.index(self._alias) + 1 :]]
         yielding = [each for each in later if not each.is_firm]
         take.wanted = (Wanted.NOWAIT if yielding else Wanted.WAIT).value
         kept = (each for each in mine if each.reader_idle_s is None and each not in yielding)

@@ -92,6 +92,11 @@ class InProcessCluster:
         cls.of(path)
 
     @classmethod
+    def is_allowed(cls, path: str) -> bool:
+        """Return whether a file is a test database."""
+        return _absolute(path) in cls._allowed
+
+    @classmethod
     def inherit(cls, path: str, address: str) -> None:
         """In a spawned process, use the cluster that the process at this address has of the file."""
         with cls._lock:

@@ -14,6 +14,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from django.conf import settings as project
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.sqlite3 import creation
@@ -209,6 +210,12 @@ class DatabaseCreation(creation.DatabaseCreation):
         self._serve(str(settings["NAME"]))
         if os.environ.get("RUNNING_DJANGOS_TEST_SUITE") == "true":
             self.mark_expected_failures_and_skips()
+
+
+def has_test_databases() -> bool:
+    """Return whether `DATABASES` names a test database of this process."""
+    names = (str(project.DATABASES.get(alias, {}).get("NAME")) for alias in substitutes)
+    return any(_cluster().InProcessCluster.is_allowed(name) for name in names)
 
 
 def _cluster() -> ModuleType:

@@ -96,8 +96,14 @@ def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(patient_
         with writing("default"):
             has_default.set()
             wait_until(lambda: len(keeper()) > 1, "the other to wait")
+            # This one waits for the writer, but has no lock and so closes no deadlock.
+            threads.submit(elsewhere, lambda: Account.objects.using("other").create(name="third"))
+            wait_until(lambda: hold.is_wanted, "the watchdog to notice it")
+            noticed_s = hold.watched_s
+            wait_until(lambda: hold.is_over or hold.watched_s > noticed_s, "its next check")
 
     with ThreadPoolExecutor() as threads, writing("other"):
+        hold = connections["other"].replication.transaction.lock.hold
         first = threads.submit(elsewhere, hold_default)
         has_default.wait(60)
         with writing("default"):

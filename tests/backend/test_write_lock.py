@@ -163,6 +163,14 @@ def test_a_busy_reader_lets_a_writer_by_and_keeps_its_snapshot(is_one_query):
     assert names() == ["ada", "bob"]
 
 
+def test_a_reader_that_was_released_keeps_its_rows(monkeypatch):
+    monkeypatch.setattr("raftdjango.write_lock.leader.ROWS_LIMIT_S", 600)
+    with options(timeout=600), transaction.atomic():
+        Account.objects.select_for_update().get(name="ada")
+        elsewhere(lambda: create("bob"))
+        assert len(keeper().rows) == 1
+
+
 def test_a_reader_that_was_released_writes_after_a_replay():
     with options(timeout=600), transaction.atomic():
         ada = Account.objects.get(name="ada")

@@ -68,9 +68,11 @@ class Draft(io.BufferedRandom):
     """
 
     def __init__(self, name: str, mode: str, save: Callable[[IO[bytes]], object]) -> None:
-        super().__init__(TemporaryFile(mode, buffering=0))  # noqa: SIM115
+        raw: Any = TemporaryFile(mode, buffering=0)  # noqa: SIM115 - `close()` closes it
+        super().__init__(raw)
         self._name, self._save, self._process = name, save, os.getpid()
-        # The collector of cycles calls this first. It may have interrupted anything, so it must not save.
+        # The garbage collector calls this before `close()`, which then saves nothing: a collection
+        # may have interrupted any of the backend's work.
         self._unsaved = weakref.finalize(self, _report, name, self._process, "")
 
     def end(self) -> bool:
@@ -92,7 +94,7 @@ class Draft(io.BufferedRandom):
 class StoredFile(File):  # type: ignore[type-arg]
     """A file of a `ReplicatedStorage`.
 
-    In a mode that writes, it is a temporary file on this machine, which `close()` saves.
+    In a mode that writes, it is a `Draft` on this machine, which `close()` saves.
     """
 
     def __init__(

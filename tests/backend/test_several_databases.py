@@ -96,8 +96,14 @@ def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(patient_
         with writing("default"):
             has_default.set()
             wait_until(lambda: len(keeper()) > 1, "the other to wait")
+            # This one waits for the writer, but has no lock and so closes no deadlock.
+            threads.submit(elsewhere, lambda: Account.objects.using("other").create(name="third"))
+            wait_until(lambda: hold.is_wanted, "the watchdog to notice it")
+            noticed_s = hold.watched_s
+            wait_until(lambda: hold.is_over or hold.watched_s > noticed_s, "its next check")
 
     with ThreadPoolExecutor() as threads, writing("other"):
+        hold = connections["other"].replication.transaction.lock.hold
         first = threads.submit(elsewhere, hold_default)
         has_default.wait(60)
         with writing("default"):
@@ -119,3 +125,23 @@ def test_writers_in_a_deadlock_both_commit(patient_writers):
         work(*ORDERS[1])
         other.result()
     assert [Account.objects.using(alias).count() for alias in ORDERS[0]] == [2, 2]
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("both_read", [False, True], ids=["one reads", "both read"])
+def test_no_writer_yields_because_a_query_waits(patient_writers, order, both_read):
+    """On SQLite a query waits for nobody, so there is no deadlock."""
+    both_have_one = threading.Barrier(2)
+
+    def work(first: str, second: str, *, reads: bool) -> None:
+        with writing(first):
+            hold = connections[first].replication.transaction.lock.hold
+            both_have_one.wait(60)
+            with transaction.atomic(second) if reads else writing(second):
+                Account.objects.using(second).count()
+            assert connections[first].replication.transaction.lock.hold is hold
+
+    with ThreadPoolExecutor() as threads:
+        other = threads.submit(elsewhere, lambda: work(*reversed(order), reads=both_read))
+        work(*order, reads=True)
+        other.result()

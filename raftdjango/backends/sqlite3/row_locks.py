@@ -47,8 +47,7 @@ class SQLCompiler(compiler.SQLCompiler):
     _extra = 0
     """How many columns follow those that the queryset has selected."""
     _tables: Sequence[Table] = ()
-    """The tables whose keys are among those columns. The table of the query's model is the first.
-    """
+    """The tables whose keys are among those columns. That of the query's model is the first."""
 
     def as_sql(self, *args: Any, **kwargs: Any) -> Any:
         """Compile the query. In autocommit, ignore `select_for_update()` as stock Django does."""
@@ -68,12 +67,8 @@ class SQLCompiler(compiler.SQLCompiler):
         self._tables = tables = []
         self._extra = len(extra)
         is_computed = query.combinator or query.distinct or query.group_by is not None
-        if (
-            is_computed
-            or self.having
-            or self.qualify
-            or self.connection.connection.text_factory is not str
-        ):
+        has_factory = self.connection.connection.text_factory is not str
+        if is_computed or self.having or self.qualify or has_factory:
             return extra
         columns = []
         for alias, name in self._tables_to_lock().items():
@@ -109,12 +104,8 @@ class SQLCompiler(compiler.SQLCompiler):
     def execute_sql(self, result_type: Any = MULTI, *args: Any, **kwargs: Any) -> Any:
         """Run the query, and lock its rows if it has `select_for_update()` inside a transaction."""
         query = self.query
-        if (
-            not query.select_for_update
-            or query.explain_info
-            or result_type not in {MULTI, SINGLE}
-            or self.connection.get_autocommit()
-        ):
+        locks = query.select_for_update and not query.explain_info
+        if not locks or result_type not in {MULTI, SINGLE} or self.connection.get_autocommit():
             return super().execute_sql(result_type, *args, **kwargs)
         self.connection.ensure_connection()
         transaction = replication_of(self.connection).transaction
@@ -141,9 +132,7 @@ class SQLCompiler(compiler.SQLCompiler):
             if cursor is None:  # Django knows that the result is empty.
                 return []
             with closing(cursor):
-                rows: list[Any] = (
-                    cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall()
-                )
+                rows = list(cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall())
             can_lock = self._has_own_keys if wanted is Wanted.SKIP else self._tables
             if not can_lock and wanted is not Wanted.WAIT:
                 transaction.progress.history.forget(cursor.answer)
@@ -156,14 +145,14 @@ class SQLCompiler(compiler.SQLCompiler):
             if taken == []:
                 break
             if taken:
-                others = set(taken)
-                self._narrow(
-                    ~self._any_of([row for row in table_rows if not others.isdisjoint(row)])
-                )
+                refused = itertools.filterfalse(set(taken).isdisjoint, table_rows)
+                self._narrow(~self._any_of(list(refused)))
             if wanted is Wanted.SKIP and tries >= TRIES_MAX and time.monotonic() - began > TRIES_S:
                 # On a slow machine each job that it finds is one that another has done since.
                 transaction.take_lock()
-        if wanted is Wanted.SKIP and 0 < len(rows) <= JOBS_MAX:
+        if not rows:  # The lock brings a replay, in which a new row would fail a mere reader.
+            transaction.progress.lock_at_next_query = False
+        elif wanted is Wanted.SKIP and len(rows) <= JOBS_MAX:
             # A queue worker may skip any row, so a job that has arrived since must be no conflict.
             # Its replay therefore asks only for the rows that it has locked.
             executed = self.as_sql()[0]
@@ -185,9 +174,8 @@ class SQLCompiler(compiler.SQLCompiler):
 
     @property
     def _has_own_keys(self) -> bool:
-        return bool(self._tables) and self._tables[0].name == self.query.get_meta().db_table.strip(
-            '"'
-        )
+        name = self.query.get_meta().db_table.strip('"')
+        return bool(self._tables) and self._tables[0].name == name
 
     def _any_of(self, rows: list[list[LockedRow]]) -> Q:
         return Q(pk__in=[key[0] if len(key) == 1 else key for key in (row[0].key for row in rows)])

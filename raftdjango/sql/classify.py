@@ -84,7 +84,7 @@ class Parsed(NamedTuple):
     table: str = ""
     """The table of a write, if that begins as Django's do."""
     name: str = ""
-    """The savepoint that it names in lower case, or the mode that a BEGIN names in upper case."""
+    """The savepoint that it names, in lower case; or the word after BEGIN or CREATE, in upper."""
 
 
 @lru_cache(maxsize=2048)
@@ -100,9 +100,9 @@ def parse(sql: str) -> Parsed:
         kind = Kind.SEQUENCE if _writes_sqlite_sequence(tokens) else kind
         target = _TARGET.match(sql)
         return Parsed(kind, verb, table=unquote(target[1]) if target else "")
-    if verb == "BEGIN":
-        mode = next(tokens, NO_TOKEN).symbol
-        return Parsed(kind, verb, name=mode if mode in _BEGIN_MODES else "")
+    if verb in {"BEGIN", "CREATE"}:
+        word = next(tokens, NO_TOKEN).symbol
+        return Parsed(kind, verb, name=word if verb == "CREATE" or word in _BEGIN_MODES else "")
     if verb == "ROLLBACK" and any(token.symbol == "TO" for token in tokens):
         kind = Kind.ROLLBACK_TO
     if kind in SAVEPOINTS:

@@ -118,6 +118,14 @@ def tokenize(sql: str, start: int = 0) -> Iterator[Token]:
         yield tuple.__new__(Token, (_KINDS[group], text, match.start(group), symbol))
 
 
+def calls(sql: str) -> Iterator[tuple[Token, bool]]:
+    """Yield each token that may name a function or a collation, and whether it is a collation."""
+    tokens = [NO_TOKEN, *tokenize(sql), NO_TOKEN]
+    for before, token, behind in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        if before.symbol == "COLLATE" or (token.is_identifier and behind.symbol == "("):
+            yield token, before.symbol == "COLLATE"
+
+
 @lru_cache(maxsize=1024)
 def has_keyword(sql: str, keyword: str) -> bool:
     """Return whether `sql` has the upper-case `keyword` outside quotes and comments.

@@ -6,7 +6,6 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3 import iterator
 from raftdjango.exceptions import TransactionConflict
 from tests.backend.block_support import meanwhile
 from tests.backend.helpers import elsewhere, raw
@@ -90,7 +89,7 @@ class TestIterator(TransactionTestCase):
 
     def test_an_iterator_in_a_block_spills_many_rows_to_a_file(self) -> None:
         with pytest.MonkeyPatch.context() as patch, transaction.atomic():
-            patch.setattr(iterator, "ROWS_IN_MEMORY_MAX", 3)
+            patch.setattr("raftdjango.backends.sqlite3.cursor.BATCH_ROWS", 3)
             Account.objects.create(name="mine")
             found = [account.name for account in Account.objects.order_by("name").iterator()]
             assert found == [f"{n:03}" for n in range(10)] + ["mine"]
@@ -103,7 +102,7 @@ class TestIterator(TransactionTestCase):
     def test_an_iterator_in_a_block_is_a_read_that_must_hold(self) -> None:
         for rows_in_memory in (3, 1000):
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(iterator, "ROWS_IN_MEMORY_MAX", rows_in_memory)
+                patch.setattr("raftdjango.backends.sqlite3.cursor.BATCH_ROWS", rows_in_memory)
                 with transaction.atomic():
                     list(Account.objects.filter(name__lt="004").iterator())
                     meanwhile(lambda: Account.objects.filter(name="009").update(balance=7))

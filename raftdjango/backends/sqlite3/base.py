@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from sqlite3 import OperationalError as DriverError
-from typing import Any, TypeVar
+from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
@@ -22,17 +22,13 @@ from django.utils.functional import cached_property, classproperty
 from django.utils.module_loading import import_string
 
 from raftdjango.backends.sqlite3 import forking
+from raftdjango.backends.sqlite3.capture.guard import Guard
 from raftdjango.backends.sqlite3.client import DatabaseClient
 from raftdjango.backends.sqlite3.connection import LockedConnection
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 from raftdjango.backends.sqlite3.database_file import DamageReporter, DatabaseFile
 from raftdjango.backends.sqlite3.features import DatabaseFeatures
-from raftdjango.backends.sqlite3.iterator import (
-    ChunkedCursor,
-    ChunkPool,
-    ReadOnlyConnection,
-    SpillingCursor,
-)
+from raftdjango.backends.sqlite3.iterator import ChunkedCursor, ChunkPool, SpillingCursor
 from raftdjango.backends.sqlite3.operations import DatabaseOperations
 from raftdjango.backends.sqlite3.replication import (
     Replication,
@@ -45,8 +41,6 @@ from raftdjango.backends.sqlite3.reuse import HoldingCursor, Reusable, idle_conn
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
 from raftdjango.conf import database_folder_problem
 from raftdjango.sql.classify import Kind, classify
-
-T = TypeVar("T", bound=LockedConnection)
 
 
 class ReplicatedDatabaseWrapperMixin:
@@ -95,7 +89,7 @@ class ReplicatedDatabaseWrapperMixin:
             self.replication.attach(self._reusable.local)
             return self._reusable.lend()
         try:
-            connection: LockedConnection = self._connect(conn_params, LockedConnection)
+            connection = self._connect(conn_params)
         except DriverError as error:
             # SQLite only says that it cannot open the file.
             missing = database_folder_problem(self.alias, Path(conn_params["database"]).absolute())  # type: ignore[attr-defined]
@@ -118,13 +112,13 @@ class ReplicatedDatabaseWrapperMixin:
             return self._reusable.lend()
         return connection
 
-    def _connect(self, conn_params: dict[str, Any], factory: type[T]) -> T:
+    def _connect(self, conn_params: dict[str, Any]) -> LockedConnection:
         """Connect without the PRAGMAs of `init_command`, which must pass the guard first."""
         forking.check(conn_params["database"])
         commands, pragmas = self.init_commands, self._init_pragmas()
         self.init_commands = [command for command in commands if command not in pragmas]
         try:
-            return super().get_new_connection({**conn_params, "factory": factory})  # type: ignore[misc,no-any-return]
+            return super().get_new_connection({**conn_params, "factory": LockedConnection})  # type: ignore[misc,no-any-return]
         finally:
             self.init_commands = commands
 
@@ -158,8 +152,10 @@ class ReplicatedDatabaseWrapperMixin:
         connection = self._chunk_pool.take()
         if connection is None:
             self.database_file.refuse_if_lost()
-            connection = self._connect(self.get_connection_params(), ReadOnlyConnection)
-            connection.forbid_writes()
+            connection = self._connect(self.get_connection_params())
+            connection.execute("PRAGMA query_only = ON")
+            # This guard never sees a transaction begin, and so refuses every write.
+            connection.guard_by(Guard({}, connection.lock))
             for pragma in self._init_pragmas():
                 connection.execute(pragma)
         cursor: ChunkedCursor = connection.cursor(factory=ChunkedCursor)

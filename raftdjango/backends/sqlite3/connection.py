@@ -14,6 +14,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from contextlib import contextmanager
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -21,7 +22,7 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind, classify
 from raftdjango.sql.pinning import PINNED_FUNCTIONS
 from raftdjango.sql.schema import objects_of
-from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
+from raftdjango.sql.tokenizer import TokenKind, calls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -60,7 +61,10 @@ def _registering(method: Callable[..., None]) -> Any:
     """Likewise for a method that registers a function or collation, whose name it notes."""
 
     def register(self: LockedConnection, name: str, *args: Any, **kwargs: Any) -> None:
-        self.note_function(name.lower())
+        self.made_by_user.add(name.lower())
+        # Django registers its own functions before the guard is installed.
+        if self.guard is not None and name.lower() not in PINNED_FUNCTIONS:
+            self._of_project.add(name.lower())
         with self.lock:
             method(self, name, *args, **kwargs)
 
@@ -79,7 +83,7 @@ class LockedConnection(sqlite3.Connection):
         self.may_have_spilled = False
         """Whether the open transaction may have pages in SQLite's write-ahead log."""
         self._extensible = False
-        self._guard: Guard | None = None
+        self.guard: Guard | None = None
         self._progress: tuple[Callable[[], Any], int] | None = None
         self._is_aborting: Callable[[], Any] | None = None
         self._plain = 0
@@ -127,6 +131,10 @@ class LockedConnection(sqlite3.Connection):
         with self.lock:
             return super().cursor(LockedCursor).execute(*args)
 
+    def executemany(self, *args: Any) -> Any:
+        with self.lock:
+            return super().cursor(LockedCursor).executemany(*args)
+
     def rows(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
         """Execute one of the backend's own statements, and return all its rows."""
         with self.lock:
@@ -136,9 +144,11 @@ class LockedConnection(sqlite3.Connection):
             finally:
                 cursor.close()  # A query left half-read would pin the snapshot.
 
-    def executemany(self, *args: Any) -> Any:
-        with self.lock:
-            return super().cursor(LockedCursor).executemany(*args)
+    def unguarded(self, *statements: str, parameters: Sequence[Any] = ()) -> None:
+        """Execute statements of the backend's own that the guard would refuse to the project."""
+        with self.guard or self.lock:
+            for sql in statements:
+                self.rows(sql, parameters)
 
     # -- the driver's methods, behind the lock --------------------------------------------------
 
@@ -152,22 +162,13 @@ class LockedConnection(sqlite3.Connection):
     create_window_function = _registering(sqlite3.Connection.create_window_function)
     create_collation = _registering(sqlite3.Connection.create_collation)
 
-    def note_function(self, name: str) -> None:
-        self.made_by_user.add(name)
-        # Django registers its own functions before the guard is installed.
-        if self._guard is not None and name not in PINNED_FUNCTIONS:
-            self._of_project.add(name)
-
     def only_here(self, sql: str) -> str | None:
         """Return why appliers cannot execute this SQL, if it uses a function that they lack."""
-        if not self._of_project:
-            return None
-        parts = [NO_TOKEN, *tokenize(sql), NO_TOKEN]
-        for before, token, behind in zip(parts, parts[1:], parts[2:], strict=False):
+        for token, is_collation in calls(sql) if self._of_project else ():
             if token.unquoted.lower() in self._of_project:
-                if before.symbol == "COLLATE":
+                if is_collation:
                     return f"the collation {token.unquoted} {_ONLY_HERE}"
-                if behind.symbol == "(" and token.kind is TokenKind.WORD:
+                if token.kind is TokenKind.WORD:
                     return f"the function {token.unquoted}() {_ONLY_HERE}"
         return None
 
@@ -185,7 +186,7 @@ class LockedConnection(sqlite3.Connection):
     @property
     def is_customised(self) -> bool:
         """Whether a query may give another result on this connection than on a new one."""
-        has_like_pragma = self._guard is not None and self._guard.has_like_pragma
+        has_like_pragma = self.guard is not None and self.guard.has_like_pragma
         has_factory = self.row_factory is not None or self.text_factory is not str
         return bool(self._of_project) or self._extensible or has_like_pragma or has_factory
 
@@ -218,12 +219,12 @@ class LockedConnection(sqlite3.Connection):
 
     def guard_by(self, guard: Guard) -> None:
         """Have SQLite ask `guard` before it compiles a statement."""
-        self._guard = guard
+        self.guard, self.isolation_level = guard, None
         super().set_authorizer(guard)
 
     def refuse_changes(self, sql: Any) -> None:
         """Refuse a write on the driver's own cursors, which the history would miss in a replay."""
-        guard = self._guard
+        guard = self.guard
         if guard is None or guard.expects_changes or not isinstance(sql, str):
             return
         if classify(sql) is Kind.WRITE:
@@ -335,19 +336,15 @@ class LockedCursor(sqlite3.Cursor):
                 raise
 
 
+def _with_text_factory(fetch: Callable[..., Any]) -> Any:
+    """Return the cursor's method with the project's text factory in force."""
+    return lambda self, *args, **kw: self.connection.fetch(partial(fetch, self, *args, **kw))
+
+
 class ApplicationCursor(LockedCursor):
     """The cursor that `connection.connection.cursor()` returns. It uses the project's factories."""
 
-    def fetchone(self) -> Any:
-        return self.connection.fetch(super().fetchone)
-
-    def fetchmany(self, *args: Any, **kwargs: Any) -> list[Any]:
-        return self.connection.fetch(
-            lambda: super(ApplicationCursor, self).fetchmany(*args, **kwargs)
-        )
-
-    def fetchall(self) -> list[Any]:
-        return self.connection.fetch(super().fetchall)
-
-    def __next__(self) -> Any:
-        return self.connection.fetch(super().__next__)
+    fetchone = _with_text_factory(LockedCursor.fetchone)
+    fetchmany = _with_text_factory(LockedCursor.fetchmany)
+    fetchall = _with_text_factory(LockedCursor.fetchall)
+    __next__ = _with_text_factory(LockedCursor.__next__)

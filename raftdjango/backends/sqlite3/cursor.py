@@ -6,22 +6,26 @@ see what the applier has written since, not even its own commits.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
 from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, StatementAnswer
-from raftdjango.backends.sqlite3.parameters import frozen, frozen_sets, positional
+from raftdjango.backends.sqlite3.parameters import frozen, frozen_sets
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind, parse
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
     from typing import Self
 
-    from raftdjango.backends.sqlite3.connection import LockedConnection
+    Rows = Iterable[tuple[Any, ...]]
+
+BATCH_ROWS = 10_000
+"""So many rows are fetched at once where the result need not fit into memory."""
 
 
 class UnexecutedResult(NamedTuple):
@@ -73,13 +77,6 @@ class UserStatement:
         names = list(self.params) if isinstance(self.params, Mapping) else None
         return str(self.cursor.convert_query(self.sql, param_names=names))
 
-    def answer(self, error: Exception | None = None) -> StatementAnswer:
-        """Return what the execution that has just ended gave, or the error that it raised."""
-        cursor = self.cursor
-        if error is not None:
-            return StatementAnswer(None, error=f"{type(error).__name__}: {error}")
-        return StatementAnswer(cursor.result(), cursor.changed_rows, cursor.last_key)
-
     def step(self, answer: StatementAnswer) -> HistoryStep:
         """Return what the history keeps of this statement."""
         return HistoryStep(self.sql, self.params, self.many, self.as_statement, answer)
@@ -88,25 +85,34 @@ class UserStatement:
 class ReplicatedCursor(SQLiteCursorWrapper):
     """Django's SQLite cursor, with buffered results and replicated writes."""
 
-    connection: LockedConnection
     execute_statement: Callable[[UserStatement], None]
     """`Transaction.execute` of the cursor's connection. The wrapper sets it."""
+    answer: StatementAnswer | None = None
+    """The last statement's answer in the transaction's history; None outside of transactions."""
+    _rows: Rows | None = None
+    """The rows of the last statement that the project's code has yet to fetch."""
+    _unexecuted: UnexecutedResult | None = None
+    """The result of the last statement, if this connection has not executed it."""
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.rows: deque[tuple[Any, ...]] | None = None
-        self.answer: StatementAnswer | None = None
-        """The last statement's answer in the transaction's history; None outside of transactions.
-        """
-        self._unexecuted: UnexecutedResult | None = None
-        """The result of the last statement, if this connection has not executed it."""
+    def last_answer(self, error: Exception | None = None) -> StatementAnswer:
+        """Return what the execution that has just ended gave, before any row is fetched."""
+        if error is not None:
+            return StatementAnswer(None, error=f"{type(error).__name__}: {error}")
+        return StatementAnswer(self._digest(), *self._count_and_key())
+
+    def _digest(self) -> ResultDigest | None:
+        return None if self._rows is None else ResultDigest(self._rows)
+
+    def _count_and_key(self) -> tuple[int, int | None]:
+        count, key, _ = self._unexecuted or (super().rowcount, None, ())
+        return count, super().lastrowid if key is None else key
 
     @property
     def rowcount(self) -> int:
         """The number of changed rows. Once the project has read it, a replay must give the same."""
         answer = self.answer
         if answer is None or answer.error:
-            return self.changed_rows
+            return self._count_and_key()[0]
         answer.count_seen = True
         return answer.count
 
@@ -115,20 +121,9 @@ class ReplicatedCursor(SQLiteCursorWrapper):
         """The last inserted rowid. Once the project has read it, a replay must give the same."""
         answer = self.answer
         if answer is None or answer.error:
-            return self.last_key
+            return self._count_and_key()[1]
         answer.key_seen = True
         return answer.key
-
-    @property
-    def changed_rows(self) -> int:
-        """The value of `rowcount`, without recording that the project has read it."""
-        return super().rowcount if self._unexecuted is None else self._unexecuted.changed_rows
-
-    @property
-    def last_key(self) -> int | None:
-        """The value of `lastrowid`, without recording that the project has read it."""
-        key = None if self._unexecuted is None else self._unexecuted.key
-        return super().lastrowid if key is None else key
 
     @property
     def description(self) -> Any:
@@ -157,71 +152,53 @@ class ReplicatedCursor(SQLiteCursorWrapper):
 
     def run(self, query: str, params: Any, *, many: bool) -> None:
         """Execute on the local database and buffer the result."""
-        self.rows = self.answer = self._unexecuted = None
+        self._rows = self.answer = self._unexecuted = None
         if many:
             super().executemany(query, params)
         else:
             super().execute(query, params)
-        if self.description is not None:
-            self.rows = deque(self.fetch_plain(super().fetchall))
+        if super().description is not None:
+            self._rows = self._buffer()
 
-    def answer_unexecuted(
-        self, answer: UnexecutedResult, rows: Iterable[tuple[Any, ...]] | None = None
-    ) -> None:
-        """Give the cursor the result of a write that this connection has not executed."""
-        self.answer = None
-        self.rows = None if rows is None else deque(rows)
-        self._unexecuted = answer
+    def _buffer(self) -> Rows:
+        """Return the rows of the query that has just been executed."""
+        return self._fetch(super().fetchall)
 
-    def fetch_plain(self, fetch: Callable[[], list[Any]]) -> list[Any]:
+    def _batches(self) -> Iterator[list[Any]]:
+        return iter(partial(self._fetch, partial(super().fetchmany, BATCH_ROWS)), [])
+
+    def _fetch(self, fetch: Callable[[], list[Any]]) -> Any:
         """Fetch rows as tuples, since a replay could not compare the objects of a row factory."""
         factory, self.row_factory = self.row_factory, None
         try:
-            return self.connection.fetch(fetch)
+            return super().connection.fetch(fetch)  # type: ignore[attr-defined]
         finally:
             self.row_factory = factory
 
-    def apply_row_factory(self, row: Any) -> Any:
-        return row if self.row_factory is None or row is None else self.row_factory(self, row)
+    def answer_unexecuted(self, result: UnexecutedResult, rows: Rows | None = None) -> None:
+        """Give the cursor the result of a write that this connection has not executed."""
+        self._rows, self.answer, self._unexecuted = rows, None, result
 
-    def result(self) -> ResultDigest | None:
-        """Return a digest of the last query's rows. Call this before any of them is fetched."""
-        return None if self.rows is None else ResultDigest(self.rows)
-
-    def for_entry(self, query: str, params: Any) -> tuple[str, tuple[Any, ...]]:
-        """Return the SQL and the values of one execution, with positional placeholders."""
-        return positional(query, params, self.convert_query)
+    def _unread(self) -> Iterator[Any]:
+        if self._rows is None:
+            return iter(super().fetchone, None)  # The driver knows whether the cursor is closed.
+        self._rows = rows = iter(self._rows)
+        factory: Any = self.row_factory
+        return rows if factory is None else map(partial(factory, self), rows)
 
     def fetchone(self) -> Any:
-        if self.rows is None:
-            return super().fetchone()
-        return self.apply_row_factory(self.rows.popleft()) if self.rows else None
+        return next(self._unread(), None)
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
-        if self.rows is None:
-            return super().fetchmany(self.arraysize if size is None else size)
-        count = min(self.arraysize if size is None else size, len(self.rows))
-        return [self.apply_row_factory(self.rows.popleft()) for _ in range(count)]
+        return list(islice(self._unread(), max(0, self.arraysize if size is None else size)))
 
     def fetchall(self) -> list[Any]:
-        if self.rows is None:
-            return super().fetchall()
-        rows = list(
-            self.rows if self.row_factory is None else map(self.apply_row_factory, self.rows)
-        )
-        self.rows.clear()
-        return rows
-
-    def __iter__(self) -> Self:
-        return self
+        return list(self._unread())
 
     def __next__(self) -> Any:
-        row = self.fetchone()
-        if row is None:
-            raise StopIteration
-        return row
+        return next(self._unread())
 
     def close(self) -> None:
-        self.rows = None
-        with self.connection.lock:
+        self._rows = None
+        with super().connection.lock:  # type: ignore[attr-defined]
             super().close()

@@ -170,7 +170,7 @@ class Executor:
         return is_known
 
     def remember(self, statement: UserStatement, error: Exception | None = None) -> None:
-        answer = statement.cursor.answer = statement.answer(error)
+        answer = statement.cursor.answer = statement.cursor.last_answer(error)
         self.progress.history.add(statement.step(answer))
         if self.lock.hold is not None:
             self.lock.hold.has_progressed = True

@@ -38,64 +38,36 @@ KEPT_BYTES_MAX = 1_000
 class ResultDigest:
     """Identifies the rows that a query has returned, in a bounded amount of memory."""
 
-    __slots__ = ("_digest", "_shown", "_size", "rows")
+    __slots__ = ("hash", "rows")
 
-    def __init__(self, rows: Iterable[tuple[Any, ...]] = ()) -> None:
-        self._size = 0
-        self._shown: list[str] = []
-        self._digest: Any = None
-        """The hash that replaces `_shown` once the rows exceed `KEPT_BYTES_MAX`."""
-        self.rows: list[tuple[Any, ...]] | None = []
-        """The rows themselves while they are few, so that a conflict can name the changed one."""
-        self.add(rows)
-
-    def add(self, rows: Iterable[tuple[Any, ...]]) -> None:
-        """Append further rows of the result."""
+    def __init__(self, rows: Iterable[tuple[Any, ...]]) -> None:
+        digest, size, kept = blake2b(), 0, []
         for row in rows:
             shown = repr(row)  # Unlike `==`, this tells 1 from 1.0.
-            self._size += len(shown)
-            if self.rows is not None and self._size <= KEPT_BYTES_MAX:
-                self.rows.append(row)
-                self._shown.append(shown)
-                continue
-            self.drop_rows()
-            self._digest.update(shown.encode("utf-8", "surrogatepass"))
-
-    def drop_rows(self) -> None:
-        """Keep only the hash from now on."""
-        if self.rows is not None:
-            self._digest, self.rows = self._hash(), None
-            self._shown.clear()
-
-    def _hash(self) -> Any:
-        return self._digest or blake2b("".join(self._shown).encode("utf-8", "surrogatepass"))
-
-    def equals(self, other: ResultDigest) -> bool:
-        """Return whether both results have the same rows in the same order."""
-        return bool(self._hash().digest() == other._hash().digest())
+            digest.update(shown.encode("utf-8", "surrogatepass"))
+            if (size := size + len(shown)) <= KEPT_BYTES_MAX:
+                kept.append(row)
+        self.hash = digest.digest()
+        self.rows = kept if size <= KEPT_BYTES_MAX else None
+        """The rows themselves if they are few, so that a conflict can name the changed one."""
 
 
+@dataclass(slots=True, eq=False)
 class StatementAnswer:
     """What the project's code can learn from one statement: rows, row count, last key or error."""
 
-    __slots__ = ("count", "count_seen", "error", "key", "key_seen", "result")
-
-    def __init__(
-        self, result: ResultDigest | None, count: int = -1, key: int | None = None, error: str = ""
-    ) -> None:
-        self.result = result
-        self.count, self.key, self.error = count, key, error
-        self.count_seen = self.key_seen = False
-        """Whether the project's code has read `rowcount`, and whether it has read `lastrowid`."""
+    result: ResultDigest | None
+    count: int = -1
+    key: int | None = None
+    error: str = ""
+    count_seen: bool = False
+    key_seen: bool = False
+    """Whether the project's code has read `rowcount`, and whether it has read `lastrowid`."""
 
     def holds(self, now: StatementAnswer) -> bool:
         """Return whether `now` is the same answer in all that the project's code has read."""
-        if self.result is None or now.result is None:
-            same = self.result is now.result
-        else:
-            same = self.result.equals(now.result)
         return (
-            same
+            (self.result and self.result.hash) == (now.result and now.result.hash)
             and self.error == now.error
             and (not self.count_seen or self.count == now.count)
             and (not self.key_seen or self.key == now.key)
@@ -124,7 +96,7 @@ class History:
     steps: list[HistoryStep] = field(default_factory=list)
     count: int = 0
     """The number of statements. If they are too many to keep, no replay is possible."""
-    snapshot: Snapshot = field(default_factory=Snapshot)
+    snapshot: Snapshot = Snapshot()  # noqa: RUF009 - a tuple
     """The snapshot on which all these answers hold."""
     savepoints: list[str] = field(default_factory=list)
     """The names of the open savepoints, the outermost first."""
@@ -156,7 +128,7 @@ class History:
         """Return a step that shares what it can with earlier ones, and count its memory."""
         self._size += STEP_BYTES
         if step.answer.result is not None and self.count >= NAMING_STEPS_MAX:
-            step.answer.result.drop_rows()
+            step.answer.result.rows = None
         params = step.params
         if type(params) is tuple:
             size = size_of(params)

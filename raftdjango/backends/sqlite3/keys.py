@@ -71,9 +71,11 @@ class Keys:
             # raw SQL.
             last = own.start - 1 if leased in own else leased
             if last > counters.get(table, 0):
-                with self._local.guard.unlocked():
-                    connection.rows("DELETE FROM main.sqlite_sequence WHERE name = ?", (table,))
-                    connection.rows("INSERT INTO main.sqlite_sequence VALUES (?, ?)", (table, last))
+                connection.unguarded(
+                    "DELETE FROM main.sqlite_sequence WHERE name = ?2",
+                    "INSERT INTO main.sqlite_sequence VALUES (?2, ?1)",
+                    parameters=(last, table),
+                )
                 counters[table] = last
         self._counter_at_begin = counters
         return next(

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 from django.db import DatabaseError
 
 from raftdjango.backends.sqlite3.blind.by_key import read_insert
+from raftdjango.backends.sqlite3.capture.triggers import RAW_TEXT
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.entries import Insert, InsertStaged, Stage, Unstage, VerdictKind, WriteSet, pack_row
@@ -78,7 +79,7 @@ def fits(
     return (
         not rows  # A failed INSERT is a read: it has shown that a row is in the way.
         and is_large(journal.length, size)
-        and not (journal.has_raw_text or any(each.has_raw_text for each in journal.packed))
+        and (None, RAW_TEXT) not in journal.origins()
         and size < STAGED_BYTES_MAX
         and local.capture.foreign_keys_enabled()
         and proposer.client.level() >= STAGED_LEVEL

@@ -5,9 +5,8 @@ from __future__ import annotations
 import sqlite3
 import threading
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.backends.utils import strip_quotes
 
@@ -19,14 +18,15 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture
-    from raftdjango.backends.sqlite3.connection import LockedConnection
 
 STATE_SQL = "SELECT schema_version, applied_index, applied_term FROM main.raftdjango_state"
+_ROLLBACK = "ROLLBACK /* raftdjango */"
+"""With the usual spelling, the project's ROLLBACK would come from the cache, unseen by the guard."""
 NOT_SET_UP = (
     "This database has not been set up for replication yet. Its node does that: "
     "start it with manage.py raftnode."
 )
-SPILL_KIB, NEVER_KIB = 8 * 1024, 2**31 - 1
+SPILL, NEVER_SPILL = (f"PRAGMA main.cache_spill = -{kib}" for kib in (8 * 1024, 2**31 - 1))
 """How much of the changed pages a migration keeps in memory, after and before its first DDL."""
 
 
@@ -38,12 +38,11 @@ class LocalState(Enum):
     WRITING = "has SQLite's write lock, so the applier waits"
 
 
-@dataclass(frozen=True, slots=True)
-class Snapshot:
+class Snapshot(NamedTuple):
     """Identifies a state of the database by the last entry that was applied to it."""
 
     schema_version: int = 0
-    index: int = 0
+    index: int = 0  # type: ignore[assignment]
     term: int = 0
 
 
@@ -54,15 +53,11 @@ class Interrupted(Exception):
 class LocalTransaction:
     """Opens and rolls back SQLite's transactions on one connection, and runs statements in them."""
 
-    def __init__(
-        self, connection: LockedConnection, capture: Capture, set_up: Callable[[], None]
-    ) -> None:
+    def __init__(self, capture: Capture, set_up: Callable[[], None]) -> None:
         """`set_up` is called for a database that no raftnode has set up, and may start one."""
         self._set_up = set_up
-        self.connection = connection
+        self.capture, self.connection, self.guard = capture, capture.connection, capture.guard
         self.explainer = Explainer(capture.explained, capture.guard)
-        self.capture = capture
-        self.guard = capture.guard
         self.timeout_s = self._busy_timeout_ms() / 1000
         """The database's `OPTIONS["timeout"]`."""
         self.state = LocalState.IDLE
@@ -95,44 +90,38 @@ class LocalTransaction:
         ((secure_delete,),) = connection.rows("PRAGMA main.secure_delete")
         self.capture.set_temp_store("FILE")
         # Overwriting a dropped table takes long, and this connection only rolls back.
-        self._set("main.secure_delete = OFF")
-        self._set(f"main.cache_spill = -{NEVER_KIB}", f"temp.cache_spill = -{NEVER_KIB}")
+        connection.unguarded("PRAGMA main.secure_delete = OFF")
+        connection.unguarded(NEVER_SPILL, NEVER_SPILL.replace("main", "temp"))
         self.is_migrating = True
         try:
             yield
         finally:
             self.is_migrating = False
             with suppress(sqlite3.Error):  # The project's code may have closed the connection.
-                self._set("cache_spill = OFF", f"main.secure_delete = {secure_delete}")
+                connection.unguarded("PRAGMA cache_spill = OFF")
+                connection.unguarded(f"PRAGMA main.secure_delete = {secure_delete}")
                 self.capture.set_temp_store("MEMORY")
 
     def allow_spill(self) -> None:
         """In a migration, let SQLite move this transaction's pages to its write-ahead log."""
         if self.is_migrating and not self.connection.may_have_spilled:
             self.connection.may_have_spilled = True
-            self._set(f"main.cache_spill = -{SPILL_KIB}")
-
-    def _set(self, *pragmas: str) -> None:
-        with self.guard.unlocked():
-            for pragma in pragmas:
-                self.connection.rows(f"PRAGMA {pragma}")
+            self.connection.unguarded(SPILL)
 
     def open_to_read(self) -> None:
         """Begin a transaction. SQLite takes its snapshot at the first read."""
-        with self.guard.unlocked():
-            self.connection.rows("BEGIN")
+        self.connection.unguarded("BEGIN")
         self.state, self.guard.transaction_open = LocalState.READING, True
 
     def open_to_write(self, wait_s: float) -> bool:
         """Begin with SQLite's write lock. Return False if that is not free within `wait_s`."""
         connection, capture = self.connection, self.capture
         usual_ms = self._busy_timeout_ms()
-        self._set(f"busy_timeout = {int(1000 * wait_s)}")
+        connection.unguarded(f"PRAGMA busy_timeout = {int(1000 * wait_s)}")
         try:
             while True:
                 capture.renew()
-                with self.guard.unlocked():
-                    connection.rows("BEGIN IMMEDIATE")
+                connection.unguarded("BEGIN IMMEDIATE")
                 # Another connection may have changed the schema before this one had the lock.
                 if capture.is_current:
                     break
@@ -142,7 +131,7 @@ class LocalTransaction:
                 raise
             return False
         finally:
-            self._set(f"busy_timeout = {usual_ms}")
+            connection.unguarded(f"PRAGMA busy_timeout = {usual_ms}")
         self.state, self.guard.transaction_open = LocalState.WRITING, True
         # The callback is a built-in method on purpose. Python code would run pending signal handlers,
         # and `sqlite3` drops any exception of a callback, even a KeyboardInterrupt.
@@ -153,19 +142,24 @@ class LocalTransaction:
 
     def close(self) -> None:
         """Roll back. Writes are forbidden first, so that none can slip in after the rollback."""
-        with self.connection.lock:
-            self.connection.abort_if(None)
+        connection, capture = self.connection, self.capture
+        with connection.lock:
+            if self.state is LocalState.IDLE and not connection.in_transaction:
+                return
+            connection.abort_if(None)
             self._interrupts.clear()
-            self.capture.forbid_changes()
-            self.state, self.guard.transaction_open = LocalState.IDLE, False
-            if self.connection.in_transaction:
-                with self.guard.unlocked():
-                    self.connection.rollback()
-            if self.connection.may_have_spilled:
-                self._set(f"main.cache_spill = -{NEVER_KIB}")
-                self.connection.may_have_spilled = False
-            self.capture.undone()
-            self.capture.forget_statements()
+            capture.forbid_changes()
+            self.guard.transaction_open = False
+            if connection.in_transaction:
+                connection.unguarded(_ROLLBACK)
+            if connection.may_have_spilled:
+                connection.unguarded(NEVER_SPILL)
+                connection.may_have_spilled = False
+            capture.undone()
+            capture.forget_statements()
+            self.state = (
+                LocalState.IDLE
+            )  # Only now, so that a close which is broken off is repeated.
 
     def snapshot(self) -> Snapshot:
         """Return the state of the database that the connection sees now."""

@@ -58,31 +58,29 @@ def memory_of(params: Any) -> int:
 
 def frozen_sets(sets: Iterable[Any]) -> Iterable[Any]:
     """Read all parameters of an `executemany()`. The result can be iterated again and again."""
-    spilled: SpilledSets | None = None
-    some, size = [], 0
+    spilled, some, size = None, [], 0
     for params in map(frozen, sets):
         some.append(params)
-        size += memory_of(params)
-        if size > IN_MEMORY_BYTES_MAX:
-            spilled = spilled or SpilledSets()
+        if (size := size + memory_of(params)) > IN_MEMORY_BYTES_MAX:
+            spilled = spilled or Spilled([])
             spilled.extend(some)
             some, size = [], 0
-    if spilled is None:
-        return some
-    spilled.extend(some)
-    return spilled
+    if spilled is not None:
+        spilled.extend(some)
+    return spilled or some
 
 
-class SpilledSets:
-    """Sets of parameters, which are in a temporary file as far as that is possible."""
+class Spilled:
+    """Sets of parameters, or rows, which are in a temporary file as far as that is possible."""
 
-    def __init__(self) -> None:
+    def __init__(self, first: list[Any]) -> None:
+        """The first items stay in memory."""
         self._file: Any = None
-        self._batches: list[list[Any] | range] = []
+        self._batches: list[list[Any] | range] = [first]
         """Each batch itself, or where it is in the file."""
 
     def extend(self, some: list[Any]) -> None:
-        """Append sets. They stay in memory if there is no room, or if they cannot be pickled."""
+        """Append items. They stay in memory if there is no room, or if they cannot be pickled."""
         try:
             data = pickle.dumps(some)
             if self._file is None:

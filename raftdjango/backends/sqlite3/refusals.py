@@ -46,7 +46,7 @@ def refuse_unreplicable(
 
 def refuse_early_trigger(statement: UserStatement, proposer: Proposer, *, may_wait: bool) -> None:
     """Refuse to create a trigger or a full-text table before every node supports these."""
-    if statement.kind is Kind.SCHEMA and project_triggers.makes(statement.sql):
+    if statement.parsed.name in {"TRIGGER", "VIRTUAL"}:
         if may_wait:
             proposer.await_level(project_triggers.LEVEL)
         if proposer.client.level() < project_triggers.LEVEL:

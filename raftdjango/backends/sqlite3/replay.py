@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
-
-from django.db.backends.sqlite3.base import SQLiteCursorWrapper
+from itertools import chain
+from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3 import conflicts
 from raftdjango.backends.sqlite3.capture.triggers import STATEMENT
@@ -29,11 +28,14 @@ from raftdjango.system_tables.changes import Changes
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftdjango.backends.sqlite3.history import History, HistoryStep, StatementAnswer
+    from raftdjango.backends.sqlite3.history import (
+        History,
+        HistoryStep,
+        ResultDigest,
+        StatementAnswer,
+    )
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
     from raftdjango.entries import Row, Table
-
-ROWS_AT_ONCE = 10_000
 
 
 def replay(
@@ -102,13 +104,13 @@ def _repeat(
         )
         try:
             perform(again)
-            now = again.answer()
+            now = cursor.last_answer()
         except (ReplicationError, Interrupted):
             raise
         except Exception as error:
             if not isinstance(error, sqlite3.Error) and not step.answer.error:
                 raise  # A signal handler has raised it, so it says nothing about the database.
-            now = again.answer(error)
+            now = cursor.last_answer(error)
         if step.answer.holds(now):
             step.answer.count, step.answer.key = now.count, now.key  # The code may read them later.
             return None
@@ -179,19 +181,13 @@ def _changed_key(
 
 
 class ComparingCursor(ReplicatedCursor):
-    """The cursor of a replay. It keeps a digest of each result, and no rows."""
+    """The cursor of one statement in a replay. It keeps a digest of the result, and no rows."""
 
     _result: ResultDigest | None = None
 
-    def run(self, query: str, params: Any, *, many: bool) -> None:
-        """Execute a statement, and read its result into the digest."""
-        self._result = None
-        run = SQLiteCursorWrapper.executemany if many else SQLiteCursorWrapper.execute
-        run(self, query, params)
-        if self.description is not None:
-            self._result = ResultDigest()
-            while rows := self.fetch_plain(lambda: sqlite3.Cursor.fetchmany(self, ROWS_AT_ONCE)):
-                self._result.add(rows)
+    def _buffer(self) -> tuple[()]:
+        self._result = ResultDigest(chain.from_iterable(self._batches()))
+        return ()
 
-    def result(self) -> ResultDigest | None:
+    def _digest(self) -> ResultDigest | None:
         return self._result

@@ -123,17 +123,16 @@ class Replication:
 
 def replicate(connection: LockedConnection, alias: str) -> LocalTransaction:
     """Set up capture and guard on a new connection to SQLite."""
-    connection.isolation_level = None
     # Without this, INSERT OR REPLACE would delete rows that no trigger sees.
     connection.execute("PRAGMA recursive_triggers = ON")
     connection.execute("PRAGMA temp_store = MEMORY")
     # Uncommitted pages in SQLite's log would look as if another program had written to the
     # file, and a forked child could not close the connection safely.
     connection.execute("PRAGMA cache_spill = OFF")
-    capture = Capture(connection, connection.lock, connection)
+    capture = Capture(connection)
     capture.forbid_changes()
     connection.guard_by(capture.guard)
-    return LocalTransaction(connection, capture, partial(_set_up, alias))
+    return LocalTransaction(capture, partial(_set_up, alias))
 
 
 def may_keep_file_open(alias: str) -> bool:

@@ -5,13 +5,16 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.backends.sqlite3.capture import journal, project_triggers
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
+from raftdjango.backends.sqlite3.capture.journal import new_pins
+from raftdjango.backends.sqlite3.capture.project_triggers import replicable
 from raftdjango.backends.sqlite3.cursor import UserStatement
+from raftdjango.backends.sqlite3.parameters import positional
 from raftdjango.backends.sqlite3.planner import Executed, Place
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind
 from raftdjango.sql.pinning import unpinnable
+from raftdjango.sql.virtual_tables import virtual_tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,14 +42,14 @@ def execute_write(local: LocalTransaction, statement: UserStatement, planner: Pl
 def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
     """Execute a write that is replicated as SQL, with the time and random numbers of its entry."""
     capture, sql = local.capture, given.sql
-    if project_triggers.makes(sql) == "TRIGGER":
-        sql = capture.replicable_trigger(sql)
+    if given.parsed.name == "TRIGGER":
+        sql = replicable(local.connection, sql, virtual_tables(local.connection))
     elif reason := unpinnable(sql) or local.connection.only_here(sql):
         raise NotReplicable(f"Not replicable: {reason}. The statement was: {sql}")
     capture.prepare_triggers_for_statement()
     capture.drop_triggers()
     local.allow_spill()
-    pins = journal.new_pins()
+    pins = new_pins()
     done: list[Any] = []
 
     def each_execution() -> Iterator[Any]:
@@ -66,7 +69,7 @@ def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
         capture.schema_changed()
         # An executemany() that fails keeps what it has done, unless SQLite has rolled everything back.
         for params in done if local.connection.in_transaction else ():
-            journal.note_statement(capture, *given.cursor.for_entry(sql, params), pins)
+            capture.note_statement(*positional(sql, params, given.cursor.convert_query), pins)
 
 
 def _run_whole(local: LocalTransaction, statement: UserStatement) -> None:
@@ -91,6 +94,5 @@ def _run_whole(local: LocalTransaction, statement: UserStatement) -> None:
 
 
 def _own_savepoint(local: LocalTransaction, verb: str) -> None:
-    with local.guard.unlocked():
-        if local.connection.in_transaction:  # Otherwise SQLite has undone everything.
-            local.connection.execute(f"{verb} {OWN_SAVEPOINT}")
+    if local.connection.in_transaction:  # Otherwise SQLite has undone everything.
+        local.connection.unguarded(f"{verb} {OWN_SAVEPOINT}")

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from typing import Self
 
-    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
+    from raftdjango.entries import Table
 
 JOURNAL = "raftdjango_journal"
 
@@ -69,9 +69,7 @@ class WritesVirtualTable(NotReplicable):
 class Guard:
     """The authorizer callback, with the state that it decides by and its findings."""
 
-    def __init__(
-        self, captured: Mapping[str, TableSpec], lock: AbstractContextManager[Any]
-    ) -> None:
+    def __init__(self, captured: Mapping[str, Table], lock: AbstractContextManager[Any]) -> None:
         self._captured = captured
         self._lock = lock
         self._unlocked = 0
@@ -202,8 +200,7 @@ class Guard:
 
     def _rowid(self, table: str) -> int:
         """Decide an update of "ROWID", which is the hidden rowid or a column of that name."""
-        spec = self._captured.get(table)
-        if spec is None or "ROWID" in spec.table.columns:
+        if table not in self._captured or "ROWID" in self._captured[table].columns:
             return self._rows(table, "main", None)
         return self._refuse(
             f'the rowid of "{table}" is not its primary key, and each machine has its own. '

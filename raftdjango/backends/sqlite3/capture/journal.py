@@ -34,7 +34,6 @@ from raftdjango.entries import (
     Table,
     Update,
     Value,
-    pack_row,
     row_digest,
     unpack_row,
 )
@@ -44,7 +43,7 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.raw_text import RawText
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
+    from collections.abc import Container, Iterator
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
@@ -146,8 +145,3 @@ def new_pins() -> Pins:
     """Return fresh values for `random()` and `'now'` in a replicated statement."""
     now = dt.datetime.now(dt.UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
     return Pins(os.urandom(16), now)
-
-
-def note_statement(capture: Capture, sql: str, parameters: Sequence[Value], pins: Pins) -> None:
-    """Append a statement that every node will execute to the journal."""
-    capture.note(STATEMENT, 0, (sql, pack_row(parameters), pins.random_seed, pins.now))

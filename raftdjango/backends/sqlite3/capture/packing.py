@@ -133,8 +133,7 @@ class Packer:
         if journal.entries:
             part = self._encode(journal, journal.packed_bytes)
             size = journal.packed_bytes + len(part.data)
-            origins = frozenset((number, op) for number, op, _ in journal.entries)
-            rows = PackedRows(part, journal.length, size, origins, journal.has_raw_text)
+            rows = PackedRows(part, journal.length, size, frozenset(journal.origins(packed=False)))
             self._capture.replace_rows([*journal.packed, rows])
 
     def _encode(self, journal: Journal, size: int) -> Part:

@@ -13,19 +13,20 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from itertools import islice
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.create_trigger import CreateTrigger
 from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, unpinnable
 from raftdjango.sql.schema import objects
-from raftdjango.sql.tokenizer import NO_TOKEN, tokenize
+from raftdjango.sql.tokenizer import calls, tokenize
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable
+
+    from raftdjango.backends.sqlite3.connection import LockedConnection
 
 LEVEL = 2
 """The cluster level from which all nodes can apply writes to tables with triggers."""
@@ -38,18 +39,6 @@ END_CONDITION = "DELETE FROM main.raftdjango_lock WHERE name = 'worker'"
 
 _ACTIONS = ("ON UPDATE CASCADE", "ON UPDATE SET", "ON DELETE CASCADE", "ON DELETE SET")
 _QUOTE = re.compile("[\"'`]")
-
-
-class ProjectFunctions(Protocol):
-    """The SQL functions and collations that Python code has registered on a connection."""
-
-    made_by_user: set[str]
-
-    def only_here(self, sql: str) -> str | None:
-        """Return why the nodes cannot execute `sql`, if it uses a function that they lack."""
-
-    def refuse_own_functions(self, table: str) -> None:
-        """Raise `NotReplicable` if the table's declaration uses such a function."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,13 +99,7 @@ def replaces_rows(sql: str) -> bool:
     )
 
 
-def makes(sql: str) -> str:
-    """Return "TRIGGER" for a CREATE TRIGGER, "VIRTUAL" for a CREATE VIRTUAL TABLE, else ""."""
-    words = [token.symbol for token in islice(tokenize(sql), 2)]
-    return words[1] if words in (["CREATE", "TRIGGER"], ["CREATE", "VIRTUAL"]) else ""
-
-
-def replicable(functions: ProjectFunctions, sql: str, virtual: Iterable[str]) -> str:
+def replicable(worker: LockedConnection, sql: str, virtual: Iterable[str]) -> str:
     """Return a CREATE TRIGGER in the form that can be replicated, or raise `NotReplicable`.
 
     `virtual` names the virtual tables of the database.
@@ -125,34 +108,31 @@ def replicable(functions: ProjectFunctions, sql: str, virtual: Iterable[str]) ->
     virtual = {name.lower() for name in virtual}
     indexed = [name for name in trigger.written_tables if name in virtual]
     ordinary = [name for name in trigger.written_tables if name not in virtual]
-    reason = _why_nondeterministic(trigger, functions.made_by_user)
+    reason = _why_nondeterministic(trigger, worker.made_by_user)
+    refused = f'Not replicable: the trigger "{trigger.name}"'
     if indexed and ordinary:
         raise NotReplicable(
-            f'Not replicable: the trigger "{trigger.name}" writes '
-            f'"{indexed[0]}", which every node does '
-            f'for itself, and "{ordinary[0]}", whose rows are replicated. Make two triggers of it.'
+            f'{refused} writes "{indexed[0]}", which every node does for itself, and '
+            f'"{ordinary[0]}", whose rows are replicated. Make two triggers of it.'
         )
     if indexed and reason:
         raise NotReplicable(
-            f'Not replicable: the trigger "{trigger.name}" writes '
-            f'"{indexed[0]}" on every node, and '
-            f"{reason}. Keep the value in a column, and have the trigger take it from there."
+            f'{refused} writes "{indexed[0]}" on every node, and {reason}. Keep the value in a '
+            "column, and have the trigger take it from there."
         )
     if indexed and trigger.is_instead_of:
         raise NotReplicable(
-            f'Not replicable: the trigger "{trigger.name}" writes '
-            f'"{indexed[0]}" instead of a view, and no '
-            "row would fire it on the nodes. Put it on the table behind the view."
+            f'{refused} writes "{indexed[0]}" instead of a view, and no row would fire it on the '
+            "nodes. Put it on the table behind the view."
         )
     if indexed or not (ordinary or reason):
         return sql
-    if refused := unpinnable(sql, in_time_zone=True) or functions.only_here(sql):
-        raise NotReplicable(f'Not replicable: the trigger "{trigger.name}": {refused}.')
+    if reason := unpinnable(sql, in_time_zone=True) or worker.only_here(sql):
+        raise NotReplicable(f"{refused}: {reason}.")
     if replaces_rows(sql):
         raise NotReplicable(
-            f'Not replicable: the trigger "{trigger.name}" replaces '
-            "rows, and nothing would tell which "
-            "ones were deleted for that. Use INSERT ... ON CONFLICT (...) DO UPDATE."
+            f"{refused} replaces rows, and nothing would tell which ones were deleted for that. "
+            "Use INSERT ... ON CONFLICT (...) DO UPDATE."
         )
     return trigger.with_condition(CONDITION)
 
@@ -166,19 +146,16 @@ def _why_nondeterministic(trigger: CreateTrigger, python_functions: set[str]) ->
     """Return why the trigger might act differently on another node, or None if it cannot."""
     if reason := unpinnable(trigger.sql):
         return reason
-    tokens = [NO_TOKEN, *trigger.tokens, NO_TOKEN]
-    for before, token, after in zip(tokens, tokens[1:], tokens[2:], strict=False):
+    for token, is_collation in calls(trigger.sql):
         name = token.unquoted.lower()
-        if before.symbol == "COLLATE" and name in python_functions:
-            return f"the collation {name} is not SQLite's own"
+        if name in TIME_AND_RANDOM_FUNCTIONS and not is_collation:
+            return f"{name}() may give something else there"
+        if name in python_functions:
+            return f"{f'the collation {name}' if is_collation else f'{name}()'} is not SQLite's own"
+    for token in trigger.tokens:
         if token.symbol in {"CURRENT_TIMESTAMP", "CURRENT_DATE", "CURRENT_TIME"}:
-            return f"{name} is another one there"
-        if token.is_identifier and after.symbol == "(":
-            if name in TIME_AND_RANDOM_FUNCTIONS:
-                return f"{name}() may give something else there"
-            if name in python_functions:
-                return f"{name}() is not SQLite's own"
-    # The effect of these two would depend on which entries a node applies in one transaction.
-    if any(token.symbol in {"ROLLBACK", "FAIL"} for token in tokens):
-        return "what it undoes beside its own statement would differ there"
+            return f"{token.symbol.lower()} is another one there"
+        # The effect of these two would depend on which entries a node applies in one transaction.
+        if token.symbol in {"ROLLBACK", "FAIL"}:
+            return "what it undoes beside its own statement would differ there"
     return None

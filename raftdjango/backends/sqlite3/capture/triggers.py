@@ -14,7 +14,8 @@ import re
 import sqlite3
 import weakref
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
+from itertools import count
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,23 +26,21 @@ from raftdjango.backends.sqlite3.capture.project_triggers import (
     ProjectTriggers,
     read_triggers,
     replaces_rows,
-    replicable,
 )
 from raftdjango.backends.sqlite3.capture.table_specs import TableSpec, read_spec
+from raftdjango.entries import pack_row
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql import schema
 from raftdjango.sql.pinning import Pinning
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import read_any_text
 from raftdjango.sql.values import INTEGER_MAX
-from raftdjango.sql.virtual_tables import virtual_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Mapping, Sequence
-    from contextlib import AbstractContextManager
 
-    from raftdjango.backends.sqlite3.capture.project_triggers import ProjectFunctions
-    from raftdjango.entries import Row, Table, Value
+    from raftdjango.backends.sqlite3.connection import LockedConnection
+    from raftdjango.entries import Pins, Row, Table, Value
     from raftdjango.entries.packed import Part
 
     JournalRow = tuple[int | None, str, Row]
@@ -50,6 +49,8 @@ if TYPE_CHECKING:
 PARENT = "raftdjango_journal_parent"
 TRIGGER_PREFIX = "raftdjango_capture_"
 _RELOAD = "raftdjango_reload"
+_COOKIE = "PRAGMA main.schema_version"
+"""SQLite's schema counter, which has a meaning only on this machine."""
 WIDTH_MIN = 32
 TRIGGER_DEPTH = 1_000
 """SQLite's default limit of nested triggers."""
@@ -62,6 +63,8 @@ INSERTED, OLD, NEW, DELETED, STATEMENT = "I", "O", "N", "D", "S"
 UPDATE_BEGINS, ASSIGNED, MOVES_TO = "B", "A", "E"
 REPLACING = "R"
 """The next change may have replaced rows that the journal lacks. Its conflict clause is noted."""
+RAW_TEXT = "T"
+"""No row is of this kind. Among the origins of rows it stands for text that is not valid UTF-8."""
 _CONFLICT = "raftdjango_conflict"
 """The name of the SQL function that gives the capture triggers this conflict clause."""
 PACKED = "P"
@@ -86,8 +89,7 @@ class PackedRows(NamedTuple):
     size: int
     """The bytes of this part and of all before it."""
     origins: frozenset[tuple[int | None, str]]
-    """The distinct pairs of spec number and kind among the rows."""
-    has_raw_text: bool
+    """What `Journal.origins()` gave for them."""
 
 
 class Journal(NamedTuple):
@@ -113,10 +115,12 @@ class Journal(NamedTuple):
         """The size that the packed rows have in the entry."""
         return self.packed[-1].size if self.packed else 0
 
-    def origins(self) -> set[tuple[int | None, str]]:
-        """Return the distinct pairs of spec number and kind among all rows."""
+    def origins(self, *, packed: bool = True) -> set[tuple[int | None, str]]:
+        """Return the distinct pairs of spec number and kind among all rows, or the unpacked ones."""
         found = {(number, op) for number, op, _ in self.entries}
-        return found.union(*[each.origins for each in self.packed])
+        if self.has_raw_text:
+            found.add((None, RAW_TEXT))
+        return found.union(*[each.origins for each in self.packed if packed])
 
     @property
     def needs_no_foreign_keys(self) -> bool:
@@ -127,19 +131,11 @@ class Journal(NamedTuple):
 class Capture:
     """The journal and the capture triggers of one connection."""
 
-    def __init__(
-        self,
-        connection: sqlite3.Connection,
-        lock: AbstractContextManager[object],
-        functions: ProjectFunctions,
-    ) -> None:
-        """Capture on `connection`, which threads use only while they hold the reentrant `lock`."""
+    def __init__(self, connection: LockedConnection) -> None:
         self.connection = connection
-        self._lock = lock
-        self._functions = functions
-        self.installed: dict[str, TableSpec] = {}
+        self.installed: dict[str, Table] = {}
         """The tables that have capture triggers now. The guard lets only these be written."""
-        self.guard = Guard(self.installed, lock)
+        self.guard = Guard(self.installed, connection.lock)
         self.specs: dict[int, TableSpec] = {}
         """The specs by the number in journal rows. A migration gives a table several specs."""
         self._spec_cache: dict[str, TableSpec] = {}
@@ -157,21 +153,16 @@ class Capture:
         self._project: ProjectTriggers | None = None
         self._recently_written: dict[str, None] = {}
         self._width = WIDTH_MIN
-        self._cookie = -1
+        self._cookie: list[Any] = []
         self._changed_in_transaction = False
         self._has_journal = False
         self._made_triggers = False
-        self._next_number = 1
-        self._pinning: Pinning | None = None
+        self._numbers = count(1)
 
-    @property
+    @cached_property
     def pinning(self) -> Pinning:
         """The replacements that make `random()` and `'now'` give the values of an entry."""
-        if self._pinning is None:
-            self._pinning = Pinning(self.connection, outside="real")
-        return self._pinning
-
-    # -- helpers --------------------------------------------------------------------------------
+        return Pinning(self.connection)
 
     def _create_journal(self) -> None:
         """Create the journal. This waits until it is needed, since most connections only read."""
@@ -179,32 +170,18 @@ class Capture:
         # A bound method or closure would keep the connection alive.
         conflict = partial(getattr, self.guard, "replace_clause")
         grown = partial(methodcaller("on_growth"), weakref.proxy(self))
-        with self.guard.unlocked():
+        with self.connection.lock:
             # The driver's own method is called, so that this is not taken for a project's function.
             sqlite3.Connection.create_function(self.connection, _CONFLICT, 0, conflict)
             sqlite3.Connection.create_function(self.connection, _GROWN, 0, grown)
+        self.connection.unguarded(
             # Some builds overwrite deleted values. In a worker that only fills memory with zeros.
-            self.connection.execute("PRAGMA secure_delete = OFF")
-            self.connection.execute(f"CREATE TEMP TABLE {PARENT} (id INTEGER PRIMARY KEY)")
-            self.connection.execute(
-                f"CREATE TEMP TABLE {JOURNAL} (seq INTEGER PRIMARY KEY, spec INTEGER, op,"
-                f" guard INTEGER REFERENCES {PARENT} (id) DEFERRABLE INITIALLY DEFERRED, {columns})"
-            )
+            "PRAGMA secure_delete = OFF",
+            f"CREATE TEMP TABLE {PARENT} (id INTEGER PRIMARY KEY)",
+            f"CREATE TEMP TABLE {JOURNAL} (seq INTEGER PRIMARY KEY, spec INTEGER, op,"
+            f" guard INTEGER REFERENCES {PARENT} (id) DEFERRABLE INITIALLY DEFERRED, {columns})",
+        )
         self._has_journal = True
-
-    def _rows(self, sql: str, parameters: Sequence[Value] = ()) -> list[Any]:
-        """Fetch all rows with the driver's own cursor, which is the quickest."""
-        with self._lock:
-            cursor = sqlite3.Cursor(self.connection)
-            try:
-                return cursor.execute(sql, parameters).fetchall()
-            finally:
-                cursor.close()  # A half-read query would pin the snapshot.
-
-    def _execute(self, sql: str, parameters: Sequence[Value] = ()) -> None:
-        """Execute a statement of the capture's own, which the guard lets pass."""
-        with self.guard.unlocked():
-            self.connection.execute(sql, parameters)
 
     # -- between transactions -------------------------------------------------------------------
 
@@ -226,10 +203,10 @@ class Capture:
 
         Newer versions of SQLite check the depth of triggers as soon as they compile a statement.
         """
-        with self._lock:
+        with self.connection.lock:
             depth = self._set_trigger_depth(TRIGGER_DEPTH)
             try:
-                return self._rows(sql, parameters)
+                return self.connection.rows(sql, parameters)
             finally:
                 self._set_trigger_depth(depth)
 
@@ -245,32 +222,26 @@ class Capture:
         """
         if self.guard.compiled_uncaptured_write:
             self.guard.compiled_uncaptured_write = False
-            self._execute("PRAGMA query_only = OFF")
+            self.connection.unguarded("PRAGMA query_only = OFF")
 
     def forget_last_write(self) -> None:
         """Have `last_insert_rowid()` and `changes()` give 0, as they do on a new connection."""
-        self._execute(f"INSERT INTO temp.{PARENT} VALUES (0)")
-        self._execute(f"DELETE FROM temp.{PARENT}")
-        self._execute(f"DELETE FROM temp.{PARENT}")
+        clear = f"DELETE FROM temp.{PARENT}"
+        self.connection.unguarded(f"INSERT INTO temp.{PARENT} VALUES (0)", clear, clear)
 
     def foreign_keys_enabled(self) -> bool:
         """Return whether `PRAGMA foreign_keys` is on."""
         guard = self.guard
         if guard.may_lack_foreign_keys:
-            (on,) = self.connection.execute("PRAGMA foreign_keys").fetchone()
-            guard.may_lack_foreign_keys = not on
+            guard.may_lack_foreign_keys = not self.connection.rows("PRAGMA foreign_keys")[0][0]
         return not guard.may_lack_foreign_keys
 
     # -- the schema -----------------------------------------------------------------------------
 
-    def _read_cookie(self) -> int:
-        """Return SQLite's schema counter, which has a meaning only on this machine."""
-        return int(self._rows("PRAGMA main.schema_version")[0][0])
-
     @property
     def is_current(self) -> bool:
         """Whether the triggers and specs were made for the schema of the current snapshot."""
-        return self._read_cookie() == self._cookie
+        return self.connection.rows(_COOKIE) == self._cookie
 
     def follow_schema(self) -> None:
         """Drop triggers and specs if the schema has changed. Call this outside a transaction."""
@@ -291,9 +262,7 @@ class Capture:
         self._recently_written.clear()
         for name in wanted[: max(0, KEPT_TABLES_MAX - len(self.installed))]:
             with suppress(NotReplicable):  # The table's creation may have been rolled back.
-                spec = self.spec(name)
-                self._widen(spec)
-                self._create_triggers(spec)
+                self._create_triggers(self.spec(name))
         self._changed_in_transaction = False
 
     def _forget_schema(self) -> None:
@@ -303,29 +272,29 @@ class Capture:
         triggers are deleted from the catalogue directly.
         """
         if self._made_triggers:
-            with self.guard.unlocked():
-                self.connection.execute("PRAGMA writable_schema = ON")
-                self.connection.execute("DELETE FROM temp.sqlite_master WHERE type = 'trigger'")
-                self.connection.execute("PRAGMA writable_schema = OFF")
-                # SQLite reads its catalogue anew when DDL is undone. `writable_schema = RESET`
-                # would say that more clearly, but old versions ignore it.
-                self.connection.execute(f"SAVEPOINT {_RELOAD}")
-                try:
-                    self.connection.execute(f"CREATE TEMP TABLE {_RELOAD} (nothing_at_all)")
-                finally:
-                    self.connection.execute(f"ROLLBACK TO {_RELOAD}")
-                    self.connection.execute(f"RELEASE {_RELOAD}")
+            self.connection.unguarded(
+                "PRAGMA writable_schema = ON",
+                "DELETE FROM temp.sqlite_master WHERE type = 'trigger'",
+                "PRAGMA writable_schema = OFF",
+                f"SAVEPOINT {_RELOAD}",
+            )
+            # SQLite reads its catalogue anew when DDL is undone. `writable_schema = RESET` would
+            # say that more clearly, but old versions ignore it.
+            try:
+                self.connection.unguarded(f"CREATE TEMP TABLE {_RELOAD} (nothing_at_all)")
+            finally:
+                self.connection.unguarded(f"ROLLBACK TO {_RELOAD}", f"RELEASE {_RELOAD}")
             self._made_triggers = False
         self.installed.clear()
         self.specs.clear()
         self._forget_specs()
         self._recently_written.clear()
-        self._cookie = self._read_cookie()
+        self._cookie = self.connection.rows(_COOKIE)
 
     def set_temp_store(self, place: str) -> None:
         """Keep temporary data in "MEMORY" or in a "FILE". SQLite drops journal and triggers."""
         self._forget_schema()
-        self._execute(f"PRAGMA temp_store = {place}")
+        self.connection.unguarded(f"PRAGMA temp_store = {place}")
         self._has_journal, self._width = False, WIDTH_MIN
 
     def _forget_specs(self) -> None:
@@ -352,8 +321,8 @@ class Capture:
         """Return the table's spec under the current schema, or raise `NotReplicable`."""
         spec = self._spec_cache.get(name)
         if spec is None:
-            with self._lock:  # The watchdog must not roll back between the queries.
-                self._functions.refuse_own_functions(name)
+            with self.connection.lock:  # The watchdog must not roll back between the queries.
+                self.connection.refuse_own_functions(name)
                 spec = self._spec_cache[name] = read_spec(self.connection, name)
         return spec
 
@@ -363,44 +332,31 @@ class Capture:
         if self.guard.keeps_rows:
             self.guard.replicable.add(spec.name)
             return
-        self._widen(spec)
-        self._create_triggers(spec)
         self._changed_in_transaction = True
+        self._create_triggers(spec)
         self._recently_written[name] = None
 
     def _create_triggers(self, spec: TableSpec) -> None:
-        number = self._next_number
-        self._next_number += 1
-        self.specs[number] = spec
-        with self.guard.unlocked():
-            for name, (event, body) in _triggers(number, spec).items():
-                self.connection.execute(
-                    f"CREATE TEMP TRIGGER {TRIGGER_PREFIX}{number}_{name} {event}"
-                    f" ON main.{quote(spec.name)} BEGIN {body} END"
-                )
-        self.installed[spec.name] = spec
-        self._made_triggers = True
-
-    def _widen(self, spec: TableSpec) -> None:
-        """Give the journal at least as many value columns as the table has."""
-        needed = len(spec.table.columns)
-        if needed <= self._width:
-            return
-        with self.guard.unlocked():
-            for position in range(self._width, needed):
-                self.connection.execute(f"ALTER TABLE temp.{JOURNAL} ADD COLUMN c{position}")
-        self._width = needed
-        self._changed_in_transaction = True
+        """Create the table's triggers, and give the journal at least as many value columns."""
+        while self._width < len(spec.table.columns):
+            self.connection.unguarded(f"ALTER TABLE temp.{JOURNAL} ADD COLUMN c{self._width}")
+            self._width += 1
+        number = next(self._numbers)
+        self.specs[number], self._made_triggers = spec, True
+        for name, (event, body) in _triggers(number, spec).items():
+            self.connection.unguarded(
+                f"CREATE TEMP TRIGGER {TRIGGER_PREFIX}{number}_{name} {event}"
+                f" ON main.{quote(spec.name)} BEGIN {body} END"
+            )
+        self.installed[spec.name] = spec.table
 
     def drop_triggers(self) -> None:
         """Drop the capture triggers before DDL, which would rename, orphan or trip over them."""
+        self.schema_changed()
         if self.installed:
-            with self.guard.unlocked():
-                for name in schema.names(self.connection, "trigger", database="temp"):
-                    self.connection.execute(f"DROP TRIGGER temp.{quote(name)}")
+            names = schema.names(self.connection, "trigger", database="temp")
+            self.connection.unguarded(*[f"DROP TRIGGER temp.{quote(name)}" for name in names])
             self.installed.clear()
-            self._changed_in_transaction = True
-        self._forget_specs()
 
     def schema_changed(self) -> None:
         """Forget the specs after DDL in the open transaction."""
@@ -420,7 +376,7 @@ class Capture:
             number = re.fullmatch(rf"{TRIGGER_PREFIX}(\d+)_insert", name)
             if number:
                 spec = self.specs[int(number[1])]
-                self.installed[spec.name] = spec
+                self.installed[spec.name] = spec.table
         if self._has_journal:
             journal = self.connection.execute(f"SELECT * FROM temp.{JOURNAL}")
             self._width = len(journal.description) - 4
@@ -429,7 +385,7 @@ class Capture:
             self.specs = {
                 number: spec
                 for number, spec in self.specs.items()
-                if self.installed.get(spec.name) is spec
+                if self.installed.get(spec.name) is spec.table
             }
 
     # -- the project's own triggers --------------------------------------------------------------
@@ -438,7 +394,7 @@ class Capture:
     def project(self) -> ProjectTriggers:
         """The project's triggers and virtual tables under the current schema."""
         if self._project is None:
-            with self._lock:
+            with self.connection.lock:
                 self._project = self.guard.project = read_triggers(self.connection)
         return self._project
 
@@ -450,7 +406,7 @@ class Capture:
                 f'Not replicable: "{shadow[0]}" belongs to a virtual table. Write that one.'
             )
         if project.conditional:
-            self._execute(MEET_CONDITION)
+            self.connection.unguarded(MEET_CONDITION)
         # Triggers see the rows that a REPLACE deletes only if `recursive_triggers` is on. Capture
         # triggers need to see them, but the project's must not, as on stock SQLite. If both kinds
         # may fire, recursion stays off and each node does the REPLACE itself.
@@ -465,12 +421,8 @@ class Capture:
 
     def _set_recursion(self, *, on: bool) -> None:
         if on is not self.guard.is_recursive:
-            self._execute(f"PRAGMA recursive_triggers = {int(on)}")
+            self.connection.unguarded(f"PRAGMA recursive_triggers = {int(on)}")
             self.guard.is_recursive = on
-
-    def replicable_trigger(self, sql: str) -> str:
-        """Return a CREATE TRIGGER in the form that can be replicated, or raise `NotReplicable`."""
-        return replicable(self._functions, sql, virtual_tables(self.connection))
 
     def prepare_triggers_for_statement(self) -> None:
         """Let only those of the project's triggers fire that fire on every node."""
@@ -478,16 +430,17 @@ class Capture:
         if self.project.tables:
             self._set_recursion(on=False)
         if self.project.conditional:
-            self._execute(END_CONDITION)
+            self.connection.unguarded(END_CONDITION)
 
     # -- the journal ----------------------------------------------------------------------------
 
-    def note(self, op: str, number: int, values: Sequence[Value]) -> None:
-        """Append a row to the journal."""
-        names = ", ".join(f"c{position}" for position in range(len(values)))
-        marks = ", ".join("?" for _ in values)
-        sql = f"INSERT INTO temp.{JOURNAL} (spec, op, guard, {names}) VALUES (?, ?, 1, {marks})"
-        self._execute(sql, (number, op, *values))
+    def note_statement(self, sql: str, parameters: Sequence[Value], pins: Pins) -> None:
+        """Append a statement that every node will execute."""
+        self.connection.unguarded(
+            f"INSERT INTO temp.{JOURNAL} (spec, op, guard, c0, c1, c2, c3)"
+            f" VALUES (0, '{STATEMENT}', 1, ?, ?, ?, ?)",
+            parameters=(sql, pack_row(parameters), pins.random_seed, pins.now),
+        )
         if self.on_growth():
             raise sqlite3.OperationalError(_GROWN)
 
@@ -495,12 +448,12 @@ class Capture:
         """Return the number of journal rows. They are numbered from 1, and packed ones count."""
         if not self._has_journal:
             return 0
-        return self.connection.execute(f"SELECT max(seq) FROM temp.{JOURNAL}").fetchone()[0] or 0
+        return self.connection.rows(f"SELECT max(seq) FROM temp.{JOURNAL}")[0][0] or 0
 
     def has_grown_by(self, size: int) -> bool:
         """Return whether the journal has grown by `size` bytes since this last returned True."""
         pages, free, page_size = (
-            self._rows(f"PRAGMA temp.{name}")[0][0]
+            self.connection.rows(f"PRAGMA temp.{name}")[0][0]
             for name in ("page_count", "freelist_count", "page_size")
         )
         used = (pages - free) * page_size
@@ -511,21 +464,18 @@ class Capture:
     def replace_rows(self, packed: Sequence[PackedRows]) -> None:
         """Delete the rows that are now packed. If this raises, the transaction must end."""
         self._packed, self._used_bytes = packed, 0
-        self._execute(f"DELETE FROM temp.{JOURNAL} WHERE seq <= ?", (packed[-1].last,))
-        self._execute(
-            f"INSERT INTO temp.{JOURNAL} (seq, spec, op, guard, c0) VALUES (?, 0, ?, 1, ?)",
-            (packed[-1].last, PACKED, len(packed)),
+        self.connection.unguarded(
+            f"DELETE FROM temp.{JOURNAL} WHERE seq <= ?",
+            f"INSERT INTO temp.{JOURNAL} (seq, spec, op, guard, c0)"
+            f" VALUES (?, 0, '{PACKED}', 1, {len(packed)})",
+            parameters=(packed[-1].last,),
         )
 
     def read_journal(self) -> Journal:
         """Return a copy of the journal for the commit, whose foreign keys it may have checked."""
         journal = self.read()
         origins = journal.origins()
-        has_statements = (
-            journal.has_raw_text
-            or any(op in {REPLACING, STATEMENT} for _, op in origins)
-            or any(each.has_raw_text for each in journal.packed)
-        )
+        has_statements = any(op in {REPLACING, STATEMENT, RAW_TEXT} for _, op in origins)
         if not (has_statements and self.foreign_keys_enabled()):
             return journal
         written = {self.specs[number].name.lower() for number, _ in origins if number}
@@ -552,9 +502,9 @@ class Capture:
         columns = ", ".join(f"c{position}" for position in range(min(width, self._width)))
         where = "WHERE seq BETWEEN ? AND ? ORDER BY seq"
         sql = f"SELECT spec, op, {columns} FROM temp.{JOURNAL} {where}"
-        with self._lock:
+        with self.connection.lock:
             rows, is_raw = read_any_text(
-                self.connection, lambda: self._rows(sql, (after + 1, until))
+                self.connection, lambda: self.connection.rows(sql, (after + 1, until))
             )
         packed = self._packed[: rows.pop(0)[2]] if rows and rows[0][1] == PACKED else ()
         if after:
@@ -565,7 +515,7 @@ class Capture:
     def clear(self) -> None:
         """Empty the journal without a rollback."""
         if self._has_journal:
-            self._execute(f"DELETE FROM temp.{JOURNAL}")
+            self.connection.unguarded(f"DELETE FROM temp.{JOURNAL}")
 
 
 def _triggers(number: int, spec: TableSpec) -> dict[str, tuple[str, str]]:

@@ -16,7 +16,7 @@ from django.db.models.functions import Upper
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.backends.sqlite3.blind.by_key import BlindTable
+from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, inserts
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.sql.values import bound_row
 from tests.backend.blind_models import (
@@ -152,9 +152,9 @@ def _relatives(value: Any) -> list[Any]:
 def test_only_columns_with_constant_defaults_may_be_left_out(default: str, constant: bool) -> None:
     with closing(sqlite3.connect(":memory:")) as raw:
         raw.execute(f"CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT, b {default})")
-        quoted = BlindTable(read_spec(raw, "t"))
-    assert (quoted.insert_shape(("id", "a")) is not None) is constant
-    assert quoted.insert_shape(("id", "a", "b"))
+        spec = read_spec(raw, "t")
+    assert bool(inserts(spec, PlainInsert("t", ("id", "a"), 1, ()), (1, "a"))) is constant
+    assert inserts(spec, PlainInsert("t", ("id", "a", "b"), 1, ()), (1, "a", 2))
 
 
 def test_adapters_of_the_driver_are_used() -> None:

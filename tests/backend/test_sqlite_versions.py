@@ -12,12 +12,9 @@ import apsw
 import pytest
 
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
-from raftdjango.backends.sqlite3.blind.by_key import (
-    BlindTable,
-    insert_operation,
-)
+from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, inserts
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
-from raftdjango.sql.values import to_number
+from raftdjango.sql.values import bound_row, to_number
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -100,7 +97,7 @@ def test_changes_with_a_condition(seed: int) -> None:
     old, new = sqlite3.connect(":memory:", isolation_level=None), apsw.Connection(":memory:")
     old.execute(DDL)
     new.execute(DDL)
-    quoted = BlindTable(read_spec(old, "t"))
+    spec = read_spec(old, "t")
     travelled = 0
     for number in range(3_000):
         if number % 50 == 0:
@@ -110,7 +107,7 @@ def test_changes_with_a_condition(seed: int) -> None:
                 old.execute(INSERT, [key, *row, *[None] * (len(COLUMNS) - len(row))])
             rows = old.execute(ALL).fetchall()
         sql = words.statement()
-        change = change_where(quoted, sql, words.parameters)
+        change = change_where(spec, sql, bound_row(words.parameters))
         if change is None:
             continue
         travelled += 1
@@ -130,13 +127,11 @@ def test_numbers_in_inserts() -> None:
     old, new = sqlite3.connect(":memory:"), apsw.Connection(":memory:")
     new.execute(DDL)
     old.execute(DDL)
-    shape = BlindTable(read_spec(old, "t")).insert_shape(("id", "r", "d"))
-    assert shape is not None
+    spec, insert = read_spec(old, "t"), PlainInsert("t", ("id", "r", "d"), 1, ())
     draw = random.Random(1)
     for key in range(20_000):
         texts = [f"{draw.randrange(-(10**9), 10**9) / 10**6:.6f}" for _ in "rd"]
-        row = insert_operation(shape, [key, *texts], [])
-        assert row is not None
+        (row,) = inserts(spec, insert, (key, *texts)) or ()
         for connection in (old, new):
             connection.execute("INSERT INTO t (id, r, d) VALUES (?, ?, ?)", row.values)
     assert shown(old.execute(ALL)) == shown(new.execute(ALL))

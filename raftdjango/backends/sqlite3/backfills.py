@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.sql.pinning import PINNED_FUNCTIONS, unpinnable
-from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
+from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, calls, tokenize
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement
@@ -27,7 +27,7 @@ _BY_ORDER = frozenset(
 )
 """Random numbers are drawn in the order of the visits, and nodes may number rows differently."""
 _COLLATIONS = frozenset({"binary", "nocase", "rtrim"})
-_OPERATORS = frozenset({"LIKE", "GLOB", "REGEXP"})
+_OPERATORS = frozenset({"like", "glob", "regexp"})
 """SQLite calls the functions of these names."""
 
 
@@ -56,7 +56,7 @@ def is_backfill(local: LocalTransaction, statement: UserStatement) -> bool:
     if spec is None or spec.resolves_conflicts or spec.name.lower() in capture.project.tables:
         return False
     # Whether a unique constraint fails depends on the order of the rows.
-    unique = {spec.table.columns[at].lower() for at in (*spec.unique_columns, *spec.table.key)}
+    unique = {spec.table.columns[at].lower() for at in spec.unique_columns}
     if (
         unique & change.assigned
         or spec.name in capture.project.uncaptured
@@ -90,21 +90,13 @@ def _parse(sql: str) -> _Change | None:
     if assigned is None:
         return None
     condition = sql[rest[where].start : rest[-1].end] if rest[where:] else ""
+    called = (names & _OPERATORS).union(token.unquoted.lower() for token, _ in calls(sql))
     return _Change(
         table.unquoted,
         assigned,
-        _calls(rest) - PINNED_FUNCTIONS,  # The entry gives these the same time on every node.
+        called - PINNED_FUNCTIONS,  # The entry gives these the same time on every node.
         f"SELECT count(*) FROM (SELECT 1 FROM {table.text} {condition} LIMIT ?)",
         sum(token.kind is TokenKind.PARAMETER for token in rest[:where]),
-    )
-
-
-def _calls(tokens: list[Token]) -> frozenset[str]:
-    parts = [NO_TOKEN, *tokens, NO_TOKEN]
-    return frozenset(
-        token.unquoted.lower()
-        for before, token, behind in zip(parts, parts[1:], parts[2:], strict=False)
-        if before.symbol == "COLLATE" or behind.symbol == "(" or token.symbol in _OPERATORS
     )
 
 

@@ -77,7 +77,7 @@ class Committer:
 
     def write_alone(self, statement: UserStatement) -> bool:
         """Have the appliers execute the statement. Return False if it needs a transaction."""
-        if not statement.parsed.table or not self.local.capture.foreign_keys_enabled():
+        if not statement.parsed.table:
             return False
         version = self.schema_version()
         plan = self.executor.planner.plan(statement, Place.ALONE)

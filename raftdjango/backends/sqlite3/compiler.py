@@ -92,7 +92,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         self.connection.ensure_connection()
         transaction = replication_of(self.connection).transaction
         insert = partial(super().execute_sql, returning_fields)
-        self._key_field = self._field_without_key() if transaction.pins_keys else None
+        self._key_field = self._field_without_key() if transaction.committer.pins_keys else None
         if self._key_field is None:
             return insert()
         self.query.fields = [*self.query.fields, self._key_field]

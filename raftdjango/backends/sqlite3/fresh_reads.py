@@ -72,15 +72,12 @@ class Freshness:
         self.check_file()
         scope = in_force(self._django.alias)
         if scope is not None:
-            self._reach(scope.level, time.monotonic())
+            self.reach(scope.level)
 
     def before_transaction(self) -> None:
         """Wait for the level in force before a transaction begins and takes any lock."""
-        self.check_file()
         now = time.monotonic()
-        scope = in_force(self._django.alias)
-        if scope is not None:
-            self._reach(scope.level, now)
+        self.before_statement()
         self._note_snapshot(now)
 
     def inside_transaction(self, renew: Callable[[Callable[[], object]], None]) -> None:
@@ -97,7 +94,7 @@ class Freshness:
             self._snapshot_index = self._read_index()
             if self._snapshot_satisfies(level, moment):
                 return
-        renew(partial(self._reach, level, moment))
+        renew(partial(self.reach, level, moment))
         self._note_snapshot(began_at)
 
     def _snapshot_satisfies(self, level: Level, moment: float) -> bool:
@@ -114,15 +111,11 @@ class Freshness:
 
     # -- waiting --------------------------------------------------------------------------------
 
-    def reach(self, level: Level) -> None:
-        """Wait until the local database satisfies this level, whichever level is in force."""
-        self._reach(level, time.monotonic())
-
-    def _reach(self, level: Level, moment: float) -> None:
+    def reach(self, level: Level, moment: float | None = None) -> None:
         """Wait until the local database satisfies the level for a read that began at `moment`."""
         timeout_s = level.timeout_s or get_settings().commit_timeout_s
         deadline = time.monotonic() + timeout_s
-        if not self._is_recent(level, moment):
+        if not self._is_recent(level, time.monotonic() if moment is None else moment):
             self._refresh_for(level, timeout_s)
         if self._index < level.index:
             self._note_index(self._await_index(level, deadline, timeout_s))

@@ -56,7 +56,7 @@ class BulkCreate:
         self, compiler: SQLInsertCompiler, make: Callable[[], Any], objs: Sequence[Any]
     ) -> None:
         replication, query = replication_of(compiler.connection), compiler.query
-        is_alone = replication.transaction.begins_implicit_block()
+        is_alone = replication.transaction.committer.begins_implicit_block()
         if is_alone and len(objs) > OBJECTS_UNDER_LOCK_MAX:
             replication.transaction.yield_lock()  # In the mode IMMEDIATE it has the lock already.
         # Rows that are ignored, or undone by a transaction around the call, do not count.

@@ -23,21 +23,18 @@ from raftdjango.backends.sqlite3.backfills import is_backfill
 from raftdjango.backends.sqlite3.blind import by_key
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
 from raftdjango.entries import WHERE_LEVEL
-from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import foreign_keys
-from raftdjango.sql.values import size_of
+from raftdjango.sql.values import NotBindable, bound_row, size_of
 from raftdjango.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.blind.by_key import BlindTable
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
-    from raftdjango.entries import BlindInsert, ChangeWhere, Operation
+    from raftdjango.entries import ChangeWhere, Operation, Row
 
-KEYS_LEVEL = 2
-"""From this format level on, the applier can choose the keys of inserted rows."""
 SQLITES_OWN = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
 """The functions and collations that a condition may use, if the project has not replaced them."""
 COMPILED_MAX = 256
@@ -85,27 +82,30 @@ class Planner:
         if place is Place.INSIDE:
             is_large = self._local.is_migrating and is_backfill(self._local, statement)
             return Executed.SQL if is_large else Executed.ROWS
-        if place is Place.FIRST:
-            return self._large_delete(statement) or Executed.ROWS
-        operations = self._operations(statement)
-        return Unexecuted(operations) if operations else Executed.ROWS
+        is_described = place is Place.ALONE or self._capture.is_current
+        if not is_described or (spec := self._target_table(statement)) is None:
+            return Executed.ROWS
+        try:
+            values = bound_row(statement.params)
+        except NotBindable:
+            return Executed.ROWS
+        plan = self._large_delete if place is Place.FIRST else self._alone
+        return plan(spec, statement.sql, values) or Executed.ROWS
 
-    def _operations(self, statement: UserStatement) -> tuple[Operation, ...]:
-        table = self._target_table(statement)
-        if table is None:
-            return ()
-        if statement.parsed.verb == "INSERT":
-            return self._inserts(table, statement)
-        change = by_key.change_by_key(table, statement.sql, statement.params)
-        operation = change or self._by_condition(table, statement)
-        return () if operation is None else (operation,)
+    def _alone(self, spec: TableSpec, sql: str, values: Row) -> Unexecuted | None:
+        if sql.startswith("INSERT"):
+            if (insert := by_key.read_insert(sql)) is None:
+                return None
+            is_large = large_inserts.is_large(insert.rows, size_of(values))
+            rows = None if is_large else by_key.inserts(spec, insert, values)
+            return None if rows is None else Unexecuted(rows)
+        change = by_key.change_by_key(spec, sql, values) or self._by_condition(spec, sql, values)
+        return None if change is None else Unexecuted((change,))
 
-    def _large_delete(self, statement: UserStatement) -> Unexecuted | None:
+    def _large_delete(self, spec: TableSpec, sql: str, values: Row) -> Unexecuted | None:
         """Count the rows of a DELETE. Return None if they are few, or if deleting them could fail."""
-        local, capture = self._local, self._capture
-        table = self._target_table(statement) if capture.is_current else None
-        change = None if table is None else self._by_condition(table, statement)
-        if change is None or not capture.foreign_keys_enabled():
+        local, change = self._local, self._by_condition(spec, sql, values)
+        if change is None:
             return None
         rows = f"FROM {quote(change.table.name)} {change.sql}"
         count = f"SELECT count(*) FROM (SELECT 1 {rows} LIMIT ?)"
@@ -122,29 +122,31 @@ class Planner:
             return None
         return Unexecuted((change,), found)
 
-    def _target_table(self, statement: UserStatement) -> BlindTable | None:
+    def _target_table(self, statement: UserStatement) -> TableSpec | None:
         """Return the statement's table, if the appliers would write it just as SQLite does."""
         verb, name = statement.parsed.verb, statement.parsed.table
         if not name or statement.many or type(statement.params) is not tuple:
             return None
+        if not self._capture.foreign_keys_enabled() or self._proposer.client.level() < WHERE_LEVEL:
+            return None
         tables = self._capture.derived  # A change of the schema empties it.
         if (verb, name) not in tables:
             tables[verb, name] = self._read_table(verb, name)
-        table: BlindTable | None = tables[verb, name]
-        return table
+        spec: TableSpec | None = tables[verb, name]
+        return spec
 
-    def _read_table(self, verb: str, name: str) -> BlindTable | None:
-        try:
-            spec, project = self._capture.spec(name), self._capture.project
-        except NotReplicable:
+    def _read_table(self, verb: str, name: str) -> TableSpec | None:
+        spec, project = self._local.spec(name), self._capture.project
+        if spec is None or spec.resolves_conflicts or spec.name in project.uncaptured:
             return None
-        if spec.name in project.uncaptured or name.lower().startswith((PREFIX, "sqlite_")):
+        if name.lower().startswith((PREFIX, "sqlite_")):
             return None
         # The project's triggers must fire once, in the worker.
-        may_fire = name.lower() in project.tables or (
+        if name.lower() in project.tables or (
             verb != "INSERT" and project.tables and project.has_actions
-        )
-        columns = [quote(column) for column in spec.table.columns]
+        ):
+            return None
+        columns = list(spec.positions)
         whole = {
             "INSERT": f"INSERT INTO {quote(name)} VALUES ({', '.join('?' * len(columns))})",
             "UPDATE": f"UPDATE {quote(name)} SET {' = ?, '.join(columns)} = ?",
@@ -153,59 +155,24 @@ class Planner:
         parameters = [None] * (1 if verb == "DELETE" else len(columns))
         explainer, functions = self._local.explainer, self._local.connection.made_by_user
         # A Python function that hangs or fails must do so in one worker, and not in every node.
-        # Defaults that call one never run in the appliers: see `BlindTable.insert_shape`.
+        # Defaults that call one never run in the appliers: see `blind/by_key.py`.
         try:
-            if (
-                may_fire
-                or spec.resolves_conflicts
-                or explainer.calls_python(whole, parameters, functions)
-            ):
-                return None
+            return None if explainer.calls_python(whole, parameters, functions) else spec
         except sqlite3.Error:
             return None  # Executing it will show the error.
-        return by_key.BlindTable(spec)
 
-    def _by_condition(self, table: BlindTable, statement: UserStatement) -> ChangeWhere | None:
-        if self._proposer.client.level() < WHERE_LEVEL or self._local.connection.overrides(
-            SQLITES_OWN
-        ):
+    def _by_condition(self, spec: TableSpec, sql: str, values: Row) -> ChangeWhere | None:
+        change = change_where(spec, sql, values)
+        if change is None or self._local.connection.overrides(SQLITES_OWN):
             return None
-        operation = change_where(table, statement.sql, statement.params)
-        return operation if operation is not None and self._compiles(table, operation) else None
-
-    def _compiles(self, table: BlindTable, operation: ChangeWhere) -> bool:
-        """Return whether SQLite accepts the SQL. If that is nested too deeply, it stops the nodes."""
-        verb = "UPDATE" if operation.columns else "DELETE FROM"
-        sql = f"{verb} {table.quoted_name} {operation.sql}"
+        # SQL that is nested too deeply for SQLite would stop the nodes.
+        sql = f"{'UPDATE' if change.columns else 'DELETE FROM'} {quote(spec.name)} {change.sql}"
         if sql not in self._compiled:
             try:
-                self._local.explainer.program(sql, operation.parameters)
+                self._local.explainer.program(sql, change.parameters)
             except sqlite3.Error:
-                return False  # Executing it will show the error, if it has one as it was written.
+                return None  # Executing it will show the error, if it has one as it was written.
             if len(self._compiled) >= COMPILED_MAX:
                 self._compiled.clear()
             self._compiled.add(sql)
-        return True
-
-    def _inserts(self, table: BlindTable, statement: UserStatement) -> tuple[BlindInsert, ...]:
-        insert, params, spec = by_key.read_insert(statement.sql), statement.params, table.spec
-        if insert is None or len(params) != insert.rows * len(insert.columns):
-            return ()
-        if not spec.types.keys() >= set(insert.returning) or large_inserts.is_large(
-            insert.rows, size_of(params)
-        ):
-            return ()
-        shape, width = table.insert_shape(insert.columns), len(insert.columns)
-        if shape is None:
-            return ()
-        # The verdict must report the columns of RETURNING, and the rowid.
-        asked = tuple(dict.fromkeys(filter(None, (*insert.returning, spec.rowid_key))))
-        operations = []
-        for start in range(0, len(params), width):
-            operation = by_key.insert_operation(shape, params[start : start + width], asked)
-            if operation is None or (
-                operation.without_key and self._proposer.client.level() < KEYS_LEVEL
-            ):
-                return ()
-            operations.append(operation)
-        return tuple(operations)
+        return change

@@ -55,8 +55,6 @@ class _InsertSelect(NamedTuple):
     prefix: str
     """The WITH clause before INSERT, if there is one."""
     table: str
-    width: int
-    """The number of columns that the statement names, or 0 if it names none."""
     query: str
 
 
@@ -77,17 +75,18 @@ def refuse_huge_select(statement: UserStatement, local: LocalTransaction, bytes_
         or local.connection.only_here(statement.sql)  # The project's function may count its calls.
     ):
         return
-    columns = [f"c{at}" for at in range(insert.width or len(spec.table.columns))]
-    size = " + ".join(f"ifnull(length(CAST({each} AS BLOB)), 0)" for each in columns)
-    sql = (
-        f"{insert.prefix} SELECT * FROM (WITH raftdjango_source ({', '.join(columns)})"
-        f" AS ({insert.query}) SELECT {size} + {len(columns)} FROM raftdjango_source)"
-    )
 
     def measure() -> None:
-        left = TEXT_FACTOR * bytes_max
+        left, params = TEXT_FACTOR * bytes_max, statement.params or ()
         with closing(sqlite3.Cursor(local.connection)) as cursor:
-            for (row_bytes,) in cursor.execute(sql, statement.params or ()):
+            cursor.execute(f"{insert.prefix} SELECT * FROM ({insert.query}) LIMIT 0", params)
+            columns = [f"c{at}" for at in range(len(cursor.description))]
+            size = " + ".join(f"ifnull(length(CAST({each} AS BLOB)), 0)" for each in columns)
+            sql = (
+                f"{insert.prefix} SELECT * FROM (WITH raftdjango_source ({', '.join(columns)})"
+                f" AS ({insert.query}) SELECT {size} + {len(columns)} FROM raftdjango_source)"
+            )
+            for (row_bytes,) in cursor.execute(sql, params):
                 if (left := left - row_bytes) < 0:
                     raise too_large(bytes_max)
 
@@ -99,14 +98,11 @@ def refuse_huge_select(statement: UserStatement, local: LocalTransaction, bytes_
 def _read_insert_select(sql: str) -> _InsertSelect | None:
     """Return the statement's parts, or None if it is of another kind or may ignore rows."""
     outer: list[Token] = []  # Of each part in parentheses, this gets only the closing one.
-    commas: dict[int, int] = {}
     depth = 0
     for token in tokenize(sql):
         depth += (token.symbol == "(") - (token.symbol == ")")
         if depth == 0:
             outer.append(token)
-        elif token.symbol == ",":
-            commas[len(outer)] = commas.get(len(outer), 0) + 1
     words = [token.symbol for token in outer]
     # A query with GROUP BY may take long for few rows, so it is not executed twice.
     if "INTO" not in words or "SELECT" not in words or {"CONFLICT", "GROUP"} & set(words):
@@ -114,17 +110,9 @@ def _read_insert_select(sql: str) -> _InsertSelect | None:
     into = words.index("INTO")
     verb = next((at for at in range(into) if words[at] in {"INSERT", "REPLACE"}), into)
     name = into + (3 if words[into + 2 : into + 3] == ["."] else 1)
-    has_columns = words[name + 1 : name + 2] == [")"]
-    first = name + 1 + has_columns
-    if words[verb:into] not in _INSERTING_ALL or words[first : first + 1] not in (
-        ["SELECT"],
-        ["WITH"],
-    ):
+    first = name + 1 + (words[name + 1 : name + 2] == [")"])
+    if words[verb:into] not in _INSERTING_ALL or not {"SELECT", "WITH"} & {*words[first:][:1]}:
         return None
     end = next((at for at, word in enumerate(words) if word in {"RETURNING", ";"}), len(words))
-    return _InsertSelect(
-        sql[: outer[verb].start],
-        outer[name].unquoted,
-        commas.get(name + 1, 0) + 1 if has_columns else 0,
-        sql[outer[first].start : outer[end - 1].end],
-    )
+    query = sql[outer[first].start : outer[end - 1].end]
+    return _InsertSelect(sql[: outer[verb].start], outer[name].unquoted, query)

@@ -94,19 +94,13 @@ class Transaction:
     def takes_locks(self) -> bool:
         return self.committer.takes_locks
 
-    @property
-    def pins_keys(self) -> bool:
-        return self.committer.pins_keys
-
-    def begins_implicit_block(self) -> bool:
-        return self.committer.begins_implicit_block()
-
     # -- begin, execute, commit -------------------------------------------------------------------
 
     @_without_watchdog
     def begin(self, mode_name: str | None = None) -> None:
         """Begin a transaction, in the mode that its BEGIN names unless the project chose one."""
-        self.roll_back()
+        if self.is_open:
+            self.roll_back()
         self.freshness.before_transaction()
         progress, self.is_open = self.executor.start(self.django.next_mode(mode_name)), True
         try:
@@ -122,7 +116,7 @@ class Transaction:
     def _ensure_begun(self) -> None:
         """Begin a transaction with its first statement, as SQLite does when autocommit is off."""
         self.executor.raise_if_aborted()
-        if not self.is_open or self.progress.is_ending:
+        if not self.is_open or self.executor.progress.is_ending:
             self.begin()
 
     @_without_watchdog

@@ -7,25 +7,18 @@ Its effect must depend only on the table's rows, in whatever order a node visits
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.db.backends.sqlite3.base import FORMAT_QMARK_REGEX
 
 from raftdjango.entries import ChangeWhere
 from raftdjango.sql import casts
 from raftdjango.sql.determinism import SQL_LENGTH_MAX, are_repeatable_parameters, repeatable_change
-from raftdjango.sql.values import (
-    NotBindable,
-    bound_row,
-    converts_exactly,
-    evaluate,
-    to_number,
-)
+from raftdjango.sql.quoting import quote
+from raftdjango.sql.values import converts_exactly, evaluate, to_number
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from raftdjango.backends.sqlite3.blind.by_key import BlindTable
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.entries import Row, Value
     from raftdjango.sql.determinism import RowExpression
 
@@ -44,33 +37,31 @@ class _Clause(NamedTuple):
     """How SQLite would convert each parameter; see `casts.parameter_conversions()`."""
 
 
-def change_where(table: BlindTable, sql: str, parameters: Sequence[Any]) -> ChangeWhere | None:
+def change_where(spec: TableSpec, sql: str, parameters: Row) -> ChangeWhere | None:
     """Return the operation for an UPDATE or DELETE as Django's compilers write it."""
-    update, delete = f"UPDATE {table.quoted_name} ", f"DELETE FROM {table.quoted_name}"
+    update, delete = f"UPDATE {quote(spec.name)} ", f"DELETE FROM {quote(spec.name)}"
     if not sql.startswith((f"{update}SET ", delete)):
         return None
     parsed = _parse(sql[len(update if sql.startswith(update) else delete) :].strip())
     if parsed is None:
         return None
     rewritten, clauses = parsed
-    columns = tuple(table.positions.get(clause.column, -1) for clause in clauses if clause.column)
+    columns = tuple(spec.positions.get(clause.column, -1) for clause in clauses if clause.column)
     if -1 in columns or len(set(columns)) < len(columns):
         return None
-    if not table.spec.unique_columns.isdisjoint(columns):
+    if not spec.unique_columns.isdisjoint(columns):
         return None  # Whether a unique constraint fails depends on the order of the rows.
     if len(parameters) != sum(len(clause.conversions) for clause in clauses):
         return None
-    try:
-        bound = bound_row(parameters)
-    except NotBindable:
-        return None
     values: list[Value] = []
     for clause in clauses:
-        own = _convert(table, clause, bound[len(values) : len(values) + len(clause.conversions)])
+        own = _convert(
+            spec, clause, parameters[len(values) : len(values) + len(clause.conversions)]
+        )
         if own is None:
             return None
         values.extend(own)
-    return ChangeWhere(table.spec.table, columns, rewritten, tuple(values))
+    return ChangeWhere(spec.table, columns, rewritten, tuple(values))
 
 
 @lru_cache(maxsize=256)
@@ -103,17 +94,17 @@ def _parse(sql: str) -> tuple[str, tuple[_Clause, ...]] | None:
     return text, tuple(reversed(clauses))
 
 
-def _convert(table: BlindTable, clause: _Clause, parameters: Row) -> Row | None:
+def _convert(spec: TableSpec, clause: _Clause, parameters: Row) -> Row | None:
     """Return a clause's parameters, with the conversions to numbers that SQLite would make.
 
     Return None if versions of SQLite may disagree, for example when a float becomes a text.
     """
     column, expression, had_casts, _ = clause
-    names = expression.names - {table.quoted_name}
-    if not names <= table.positions.keys():
+    names = expression.names - {quote(spec.name)}
+    if not names <= spec.positions.keys():
         return None
-    target = _affinity(table, column) if column else None
-    sources = {_affinity(table, name) for name in names}
+    target = _affinity(spec, column) if column else None
+    sources = {_affinity(spec, name) for name in names}
     involved = sources | {target} - {None}
     if involved and _OTHER not in involved:
         if target is _NUMERIC and _REAL in sources and not expression.has_arithmetic:
@@ -131,11 +122,11 @@ def _convert(table: BlindTable, clause: _Clause, parameters: Row) -> Row | None:
     return parameters if are_repeatable_parameters(parameters) else None
 
 
-def _affinity(table: BlindTable, quoted_column: str) -> str:
-    position = table.positions[quoted_column]
-    if position in table.spec.real:
+def _affinity(spec: TableSpec, quoted_column: str) -> str:
+    position = spec.positions[quoted_column]
+    if position in spec.real:
         return _REAL
-    return _NUMERIC if position in table.spec.numeric else _OTHER
+    return _NUMERIC if position in spec.numeric else _OTHER
 
 
 def _to_numbers(clause: _Clause, parameters: Row) -> Row | None:

@@ -4,14 +4,13 @@ A statement qualifies only if its text is exactly what Django writes for plain c
 placeholders. So no expression, field-specific placeholder or join can be overlooked, whichever
 version of Django made the text.
 
-The worker converts the parameters as the driver would. It also converts numeric texts for numeric
-columns, because versions of SQLite disagree on the last bit. All other effects of a column's
-affinity are left to the applier's SQLite.
+The worker converts numeric texts for numeric columns, because versions of SQLite disagree on the
+last bit. All other effects of a column's affinity are left to the applier's SQLite.
 """
 
 from __future__ import annotations
 
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.backends.sqlite3.cursor import UnexecutedResult
@@ -19,33 +18,12 @@ from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate
 from raftdjango.sql.determinism import is_literal
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.tokenizer import TokenKind, tokenize
-from raftdjango.sql.values import NotBindable, bound_row, fetched_value, to_number, with_numbers
+from raftdjango.sql.values import fetched_value, to_number, with_numbers
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.cursor import UserStatement
-    from raftdjango.entries import Row, Table, Verdict
-
-CACHED_STATEMENTS_MAX = 512
-"""The size of each table's caches of parsed statements."""
-
-
-class BlindTable:
-    """A table that allows blind writes, with its quoted names and its parsed statements."""
-
-    def __init__(self, spec: TableSpec) -> None:
-        self.spec, table = spec, spec.table
-        self.quoted_name = quote(table.name)
-        self.positions = {quote(name): position for position, name in enumerate(table.columns)}
-        """The position of each column, by its quoted name."""
-        self.quoted_key = ""
-        """The primary key as `"table"."column"`, or empty if it has several columns."""
-        if len(table.key) == 1:
-            self.quoted_key = f"{self.quoted_name}.{quote(table.columns[table.key[0]])}"
-        self.insert_shape = lru_cache(CACHED_STATEMENTS_MAX)(partial(_insert_shape, spec))
-        self.change = lru_cache(CACHED_STATEMENTS_MAX)(partial(_parse_change, self))
+    from raftdjango.entries import Row, Verdict
 
 
 # INSERT ------------------------------------------------------------------------------------------
@@ -89,62 +67,53 @@ def _placeholders(count: int) -> str:
     return ", ".join(["%s"] * count)
 
 
-class InsertShape(NamedTuple):
+class _Shape(NamedTuple):
     """What all INSERTs of the same columns into the same table have in common."""
 
-    table: Table
     columns: tuple[int, ...]
-    """The positions of the inserted columns in `table.columns`."""
+    """The positions of the inserted columns in the table."""
     key: tuple[int, ...]
     """The positions of the primary key among the inserted values."""
-    may_lack_key: bool
-    """Whether the applier may choose a key in place of NULL, as SQLite would."""
     numeric: tuple[int, ...]
     """The positions of the numeric columns among the inserted values."""
+    reported: tuple[tuple[int, ...], tuple[str, ...]]
+    """What the verdict must report: columns by their positions, and generated ones by name."""
 
 
-def _insert_shape(spec: TableSpec, names: Sequence[str]) -> InsertShape | None:
+@lru_cache(maxsize=1024)
+def _shape(spec: TableSpec, names: tuple[str, ...], returning: tuple[str, ...]) -> _Shape | None:
     """Return the shape of an INSERT of these columns, or None if it cannot be blind."""
-    table = spec.table
+    declared = spec.table.columns
     try:
-        columns = tuple(table.columns.index(name) for name in names)
-        key = tuple(columns.index(position) for position in table.key)
+        columns = tuple(map(declared.index, names))
+        key = tuple(map(columns.index, spec.table.key))
     except ValueError:
         return None
     # A column that is left out must get the same value on every node.
-    if not all(is_literal(sql) for name, sql in spec.defaults.items() if name not in names):
+    is_same = all(is_literal(sql) for name, sql in spec.defaults.items() if name not in names)
+    if not (is_same and spec.types.keys() >= set(returning)):
         return None
     numeric = tuple(at for at, position in enumerate(columns) if position in spec.numeric)
-    # Without AUTOINCREMENT, SQLite reuses the key of a deleted row, which the applier would not.
-    return InsertShape(table, columns, key, spec.autoincrement, numeric)
+    asked = dict.fromkeys(filter(None, (*returning, spec.rowid_key)))
+    stored = tuple(declared.index(name) for name in asked if name in declared)
+    return _Shape(columns, key, numeric, (stored, tuple(n for n in asked if n not in declared)))
 
 
-def insert_operation(
-    shape: InsertShape, values: Sequence[Any], returning: Sequence[str]
-) -> BlindInsert | None:
-    """Return the operation that inserts one row and reports the columns named in `returning`."""
-    try:
-        row = with_numbers(bound_row(values), shape.numeric)
-    except NotBindable:
+def inserts(spec: TableSpec, insert: PlainInsert, values: Row) -> tuple[BlindInsert, ...] | None:
+    """Return an operation for each row of the INSERT."""
+    shape, width = _shape(spec, insert.columns, insert.returning), len(insert.columns)
+    if shape is None or len(values) != insert.rows * width:
         return None
-    columns = shape.columns
-    lacks_key = None in map(row.__getitem__, shape.key)
-    if lacks_key:
-        if not shape.may_lack_key:
-            return None
-        (key,) = shape.key
-        columns, row = columns[:key] + columns[key + 1 :], row[:key] + row[key + 1 :]
-    positions, generated = _split_returning(shape.table.columns, *returning)
-    return BlindInsert(shape.table, columns, row, positions, generated, None, lacks_key)
-
-
-@lru_cache(maxsize=1_000)
-def _split_returning(
-    columns: tuple[str, ...], *names: str
-) -> tuple[tuple[int, ...], tuple[str, ...]]:
-    """Split `names` into positions in `columns` and the names of generated columns."""
-    positions = tuple(columns.index(name) for name in names if name in columns)
-    return positions, tuple(name for name in names if name not in columns)
+    operations = []
+    for start in range(0, len(values), width):
+        columns, row = shape.columns, with_numbers(values[start : start + width], shape.numeric)
+        if lacks_key := None in map(row.__getitem__, shape.key):
+            if not spec.autoincrement:
+                return None  # SQLite reuses the key of a deleted row, which the applier would not.
+            (key,) = shape.key
+            columns, row = columns[:key] + columns[key + 1 :], row[:key] + row[key + 1 :]
+        operations.append(BlindInsert(spec.table, columns, row, *shape.reported, None, lacks_key))
+    return tuple(operations)
 
 
 def answer_insert(
@@ -178,64 +147,51 @@ class _ByKey(NamedTuple):
     """The number of keys, which are the last parameters."""
 
 
-def change_by_key(
-    table: BlindTable, sql: str, parameters: Sequence[Any]
-) -> BlindUpdate | BlindDelete | None:
+def change_by_key(spec: TableSpec, sql: str, parameters: Row) -> BlindUpdate | BlindDelete | None:
     """Return the operation for an UPDATE or DELETE of the rows with some keys.
 
     The SQL is like `UPDATE t SET a = %s, b = NULL WHERE t.key = %s`, or like
     `DELETE FROM t WHERE t.key IN (%s, %s)`.
     """
-    change, spec = table.change(sql), table.spec
+    change = _parse_change(spec, sql)
     if change is None or len(parameters) != change.nulls.count(False) + change.key_count:
         return None
+    if (keys := _keys(spec, parameters[-change.key_count :])) is None:
+        return None
     assigned = iter(parameters)
+    values = tuple([None if null else next(assigned) for null in change.nulls])
     numeric = [at for at, position in enumerate(change.positions) if position in spec.numeric]
-    try:
-        values = bound_row([None if null else next(assigned) for null in change.nulls])
-        keys = _keys(spec, parameters[-change.key_count :])
-    except NotBindable:
-        return None
-    if keys is None:
-        return None
     changes = tuple(zip(change.positions, with_numbers(values, numeric), strict=True))
     return BlindUpdate(spec.table, keys, changes) if changes else BlindDelete(spec.table, keys)
 
 
-def _parse_change(table: BlindTable, sql: str) -> _ByKey | None:
-    head, _, where = sql.partition(" WHERE ")
-    key_count, prefix = _key_count(table, where), f"UPDATE {table.quoted_name} SET "
-    if key_count and head == f"DELETE FROM {table.quoted_name}":
+@lru_cache(maxsize=1024)
+def _parse_change(spec: TableSpec, sql: str) -> _ByKey | None:
+    table, (head, _, where) = quote(spec.name), sql.partition(" WHERE ")
+    key, key_count = f"{table}.{quote(spec.table.columns[spec.table.key[0]])}", where.count("%s")
+    by_key = f"{key} = %s", f"{key} IN ({_placeholders(key_count)})"
+    if len(spec.table.key) > 1 or not key_count or where not in by_key:
+        return None
+    if head == f"DELETE FROM {table}":
         return _ByKey((), (), key_count)
-    if not key_count or not head.startswith(prefix):
+    if not head.startswith(prefix := f"UPDATE {table} SET "):
         return None
     positions: list[int] = []
     nulls: list[bool] = []
     for assignment in head[len(prefix) :].split(", "):
         column, _, value = assignment.partition(" = ")
-        position = table.positions.get(column)
+        position = spec.positions.get(column)
         if position is None or value not in {"%s", "NULL"}:
             return None
-        if position in table.spec.table.key or position in positions:
+        if position in spec.table.key or position in positions:
             return None
         positions.append(position)
         nulls.append(value == "NULL")
     return _ByKey(tuple(positions), tuple(nulls), key_count)
 
 
-def _key_count(table: BlindTable, where: str) -> int:
-    """Return the number of keys in `key = %s` or `key IN (%s, %s)`, or 0 for another condition."""
-    if not table.quoted_key:
-        return 0
-    if where == f"{table.quoted_key} = %s":
-        return 1
-    count = where.count("%s")
-    return count if where == f"{table.quoted_key} IN ({_placeholders(count)})" else 0
-
-
-def _keys(spec: TableSpec, parameters: Sequence[Any]) -> tuple[Row, ...] | None:
+def _keys(spec: TableSpec, values: Row) -> tuple[Row, ...] | None:
     """Return the distinct keys, or None if the applier might count other rows than SQLite would."""
-    values = bound_row(parameters)
     if spec.table.key[0] in spec.numeric:
         values = tuple(map(to_number, values))
     elif len(set(map(type, values))) > 1:

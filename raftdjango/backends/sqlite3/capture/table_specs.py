@@ -10,17 +10,20 @@ from raftdjango.entries import Table
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql import schema
 from raftdjango.sql.create_trigger import CreateTrigger
+from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterator, Mapping, Sequence
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class TableSpec:
     """The facts about one table. Columns are given by their positions in `table.columns`."""
 
     table: Table
+    positions: Mapping[str, int]
+    """The position of each column, by its quoted name."""
     autoincrement: bool
     rowid_key: str | None
     """The name of the INTEGER PRIMARY KEY column, whose values SQLite may choose."""
@@ -70,6 +73,7 @@ def read_spec(connection: sqlite3.Connection, name: str) -> TableSpec:
     affinities = list(enumerate(column.affinity for column in table.columns))
     return TableSpec(
         table=Table(name, columns, table.key),
+        positions={quote(column): at for at, column in enumerate(columns)},
         autoincrement=table.has_autoincrement,
         rowid_key=table.integer_key,
         types={column.name: column.type for column in table.all_columns},

@@ -149,8 +149,9 @@ class ReplicatedDatabaseWrapperMixin:
             return self._prepare_cursor(cursor)  # type: ignore[attr-defined]
 
     def _own_connection_cursor(self) -> ChunkedCursor:
-        connection = self._chunk_pool.take()
-        if connection is None:
+        if self._chunk_pool.idle:
+            connection = self._chunk_pool.idle.pop()
+        else:
             self.database_file.refuse_if_lost()
             connection = self._connect(self.get_connection_params())
             connection.execute("PRAGMA query_only = ON")
@@ -187,7 +188,6 @@ class ReplicatedDatabaseWrapperMixin:
         is_idle = self.connection is not None and self.autocommit and not self.in_atomic_block
         if is_idle and self.database_file.is_superseded():
             self.close()
-            self._chunk_pool = ChunkPool()  # Running iterations have the old file open.
 
     @cached_property
     def wrap_database_errors(self) -> DamageReporter:

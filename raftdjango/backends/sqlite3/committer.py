@@ -15,7 +15,7 @@ from raftdjango.backends.sqlite3.blind.by_key import answer_insert
 from raftdjango.backends.sqlite3.cursor import UnexecutedResult
 from raftdjango.backends.sqlite3.modes import Mode
 from raftdjango.backends.sqlite3.planner import Place, Unexecuted
-from raftdjango.backends.sqlite3.verdicts import CAME_FIRST, raise_verdict
+from raftdjango.backends.sqlite3.verdicts import CAME_FIRST, integrity_error, raise_verdict
 from raftdjango.client import LockedOut
 from raftdjango.conf import get_settings
 from raftdjango.entries import BlindInsert, ChangeWhere, Reads, VerdictKind, WriteSet
@@ -220,6 +220,8 @@ class Committer:
 
     def collect(self, journal: Journal) -> WriteSet | None:
         """Return the write-set of the journal, or None if no row has changed."""
+        if journal.foreign_keys_hold is False:
+            raise integrity_error("FOREIGN KEY constraint failed")
         changes = self.executor.packer.operations(journal)
         if not changes:
             return None

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from decimal import Decimal
 from functools import partial
-from itertools import accumulate, chain
+from itertools import accumulate, chain, repeat
 from typing import TYPE_CHECKING, Any
 
 from django.db.backends.utils import strip_quotes
@@ -105,7 +105,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
     def _returned_keys(self, rows: Sequence[Sequence[Any]]) -> ReturnedKeys:
         field, returned = self._key_field, list(self.returning_fields or ())
         # The project's row factory may return any object.
-        rows = [row for row in rows if isinstance(row, tuple | list)]
+        rows = [row for row in rows if isinstance(row, (tuple, list))]
         keys = [row[place] for place, each in enumerate(returned) if each is field for row in rows]
         if type(field) not in ORDINARY_KEYS:
             keys = [field.get_db_prep_value(key, self.connection) for key in keys]
@@ -144,7 +144,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         rows: Any = [[*row[:-1], None] for row in value_rows]
         placeholders: Any = [("%s",) * len(fields)] * len(rows)
         # Django's method takes a sixth of `bulk_create()`'s time, so plain values go past it.
-        has_hooks = any(hasattr(field, name) for field in fields for name in _PLACEHOLDER_HOOKS)
+        has_hooks = any(any(map(hasattr, fields, repeat(name))) for name in _PLACEHOLDER_HOOKS)
         if has_hooks or not _PLAIN.issuperset(map(type, chain.from_iterable(rows))):
             placeholders, rows = super().assemble_as_sql(fields, rows)
         self.key_places = [end - 1 for end in accumulate(map(len, rows))]

@@ -11,6 +11,7 @@ import copy
 import sqlite3
 import time
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from django.db import OperationalError
@@ -153,7 +154,7 @@ class Executor:
         try:
             size_checks.refuse_huge_value(statement, self.local, bytes_max)
             size_checks.refuse_huge_select(statement, self.local, bytes_max)
-            self.packer.run(lambda: execute_write(self.local, statement, self.planner))
+            self.packer.run(partial(execute_write, self.local, statement, self.planner))
         except TransactionTooLarge as error:
             self._abort(error)
         except PackingFailed as failed:
@@ -261,11 +262,12 @@ class Executor:
 
     def close_local(self) -> None:
         """Roll the local transaction back. A replay can bring it to the same point again."""
-        progress, state = self.progress, self.local.state
+        progress, history, state = self.progress, self.progress.history, self.local.state
+        has_read = state is LocalState.READING and history.count
         if progress.is_caught_up and state is LocalState.WRITING:
             progress.keys.note_used()
-        elif progress.is_caught_up and state is LocalState.READING and progress.history.count:
-            progress.history.snapshot = self.local.snapshot()
+        elif progress.is_caught_up and has_read and not history.snapshot.index:
+            history.snapshot = self.local.snapshot()  # Only a replay notes it in advance.
         progress.is_caught_up = False
         self.local.close()
 

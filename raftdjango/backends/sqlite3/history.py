@@ -10,7 +10,7 @@ from raftdjango.backends.sqlite3.local_transaction import Snapshot
 from raftdjango.backends.sqlite3.parameters import VALUE_BYTES, memory_of
 from raftdjango.conf import get_settings
 from raftdjango.entries.immutable import immutable
-from raftdjango.sql.classify import Kind, classify
+from raftdjango.sql.classify import Kind, parse
 from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class HistoryStep:
 
     @property
     def kind(self) -> Kind:
-        return classify(self.sql)
+        return parse(self.sql).kind
 
 
 @dataclass(slots=True)
@@ -130,28 +130,21 @@ class History:
         if step.answer.result is not None and self.count >= NAMING_STEPS_MAX:
             step.answer.result.rows = None
         params = step.params
-        if type(params) is tuple:
-            size = size_of(params)
-            if size >= SHARED_BYTES_MIN:
-                params, size = tuple(map(self._share_if_long, params)), 0
-            self._size += size + VALUE_BYTES * len(params)
+        if type(params) is tuple and size_of(params) >= SHARED_BYTES_MIN:
+            params = tuple([self._share(value, SHARED_BYTES_MIN) for value in params])
+            self._size += VALUE_BYTES * len(params)
         else:
             self._size += sum(map(memory_of, params if type(params) is list else [params]))
         return HistoryStep(self._share(step.sql), params, step.many, step.as_statement, step.answer)
 
-    def _share_if_long(self, value: Any) -> Any:
-        if type(value) is str or type(value) is bytes:
-            if len(value) >= SHARED_BYTES_MIN:
-                return self._share(value)
-            self._size += len(value)
-        return value
-
-    def _share(self, value: Any) -> Any:
+    def _share(self, value: Any, length_min: int = 0) -> Any:
+        """Return the equal text or blob of an earlier step, or else count the memory of this."""
+        if type(value) is not str and type(value) is not bytes:
+            return value
         key = type(value), value
-        if key not in self._shared:
-            self._shared[key] = value
+        if len(value) < length_min or key not in self._shared:
             self._size += len(value)
-        return self._shared[key]
+        return value if len(value) < length_min else self._shared.setdefault(key, value)
 
     def note_savepoint(self, kind: Kind, name: str) -> bool:
         """Follow a statement about a savepoint. Return False if there is none of that name."""

@@ -31,28 +31,16 @@ class ChunkPool:
     """Keeps a few read-only connections of one `DatabaseWrapper` for its next iterations."""
 
     def __init__(self) -> None:
-        self._idle: list[LockedConnection] = []
+        self.idle: list[LockedConnection] = []
         self.in_use: WeakSet[ChunkedCursor] = WeakSet()
         """The cursors of the iterations that are running."""
-        self._closed = False
-
-    def take(self) -> LockedConnection | None:
-        """Return an idle connection, or None if the caller has to open one."""
-        self._closed = False
-        return self._idle.pop() if self._idle else None
-
-    def give_back(self, connection: LockedConnection) -> None:
-        """Keep the connection of a finished iteration, unless the pool is full or closed."""
-        if len(self._idle) < IDLE_MAX and not self._closed:
-            self._idle.append(connection)
-        else:
-            connection.close()
 
     def close(self) -> None:
         """Close the idle connections. The others are closed when their iterations end."""
-        self._closed = True
-        while self._idle:
-            self._idle.pop().close()
+        for cursor in self.in_use:
+            cursor.is_last = True
+        while self.idle:
+            self.idle.pop().close()
 
 
 class ChunkedCursor(SQLiteCursorWrapper):
@@ -60,6 +48,8 @@ class ChunkedCursor(SQLiteCursorWrapper):
 
     connection: LockedConnection
     pool: ChunkPool | None = None
+    is_last = False
+    """Whether the connection is to be closed with this cursor."""
 
     def execute(self, query: str, params: Any = None) -> Self:
         return self._guarded(super().execute, query, params)
@@ -84,7 +74,10 @@ class ChunkedCursor(SQLiteCursorWrapper):
         pool, self.pool = self.pool, None
         if pool is not None:
             pool.in_use.discard(self)
-            pool.give_back(self.connection)
+            if self.is_last or len(pool.idle) >= IDLE_MAX:
+                self.connection.close()
+            else:
+                pool.idle.append(self.connection)
 
 
 class SpillingCursor(HoldingCursor):

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 RESERVE_S = 5.0
 """How long a transaction waits for a lease. Without the lease it only risks a conflict."""
-_COUNTERS = "SELECT name, max(CAST(seq AS INTEGER)) FROM main.sqlite_sequence GROUP BY name"
+_COUNTERS = "SELECT name, max(CAST(ifnull(seq, 0) AS INT)) FROM main.sqlite_sequence GROUP BY name"
 _LEASED = "SELECT table_name, next_key - 1 FROM main.raftdjango_key"
 
 
@@ -48,8 +48,7 @@ class Keys:
         self._max_key_at_begin: dict[str, int] = {}
         """The largest key that anyone had used or leased when the local transaction began."""
         self._counter_at_end: dict[str, int] = {}
-        """SQLite's counter when the local transaction ended, if that is
-        beyond `_max_key_at_begin`."""
+        """SQLite's counter when the local transaction ended, if it has used new keys."""
         self._max_own_key: dict[str, int] = {}
         """The largest key that this transaction has used."""
         self._unreserved: dict[str, int] = {}
@@ -98,13 +97,11 @@ class Keys:
 
     def note_used(self) -> None:
         """Read how far SQLite has counted, before the local transaction is rolled back."""
-        self._counter_at_end = {
-            t: last
-            for t, last in self._counters().items()
-            if last > self._max_key_at_begin.get(t, 0)
-        }
-        for table, last in self._counter_at_end.items():
-            self._max_own_key[table] = max(last, self._max_own_key.get(table, 0))
+        self._counter_at_end = {}
+        for table, last in self._counters().items():
+            if last > self._max_key_at_begin.get(table, 0):
+                self._counter_at_end[table] = last
+                self._max_own_key[table] = max(last, self._max_own_key.get(table, 0))
 
     def reserve_ignored(
         self, proposer: Proposer, token: bytes, operations: Sequence[Operation]
@@ -116,9 +113,7 @@ class Keys:
         """
         unseen = dict(self._counter_at_end)
         for each in reversed(operations if unseen else ()):
-            if type(each) is Insert and (unseen.get(each.table.name),) == each.table.key_of(
-                each.row
-            ):
+            if type(each) is Insert and each.row[each.table.key[0]] == unseen.get(each.table.name):
                 del unseen[each.table.name]
                 if not unseen:
                     break
@@ -137,9 +132,8 @@ class Keys:
                 verdict = proposer.propose_aside(lease, RESERVE_S, token=token)
             except OperationalError:
                 return False
-            if verdict.kind is not VerdictKind.APPLIED or verdict.first_key > self._unreserved.get(
-                table, first
-            ):
+            known = self._unreserved.get(table, first)
+            if verdict.kind is not VerdictKind.APPLIED or verdict.first_key > known:
                 has_all = False
                 continue
             self._unreserved.pop(table, None)
@@ -150,7 +144,7 @@ class Keys:
 
     def _counters(self) -> dict[str, int]:
         try:
-            return {name: last or 0 for name, last in self._local.connection.rows(_COUNTERS)}
+            return dict(self._local.connection.rows(_COUNTERS))
         except sqlite3.OperationalError as error:
             if "no such table" not in str(error):
                 raise

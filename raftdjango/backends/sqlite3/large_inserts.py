@@ -66,9 +66,10 @@ def fits(
     rows = journal.length
     if rows < PIECES_MIN or proposer.fence:
         return False  # A migration's lock may run out between the pieces.
-    inserts = [each for each in statements if each.kind not in {Kind.SAVEPOINT, Kind.RELEASE}]
     size = 0
-    for each in inserts:
+    for each in statements:
+        if each.kind in {Kind.SAVEPOINT, Kind.RELEASE}:
+            continue
         insert = read_insert(each.sql) if type(each.params) is tuple else None
         spec = None if insert is None else local.spec(insert.table)
         if insert is None or spec is None or spec.resolves_conflicts:

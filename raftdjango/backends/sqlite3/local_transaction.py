@@ -122,10 +122,10 @@ class LocalTransaction:
             while True:
                 capture.renew()
                 connection.unguarded("BEGIN IMMEDIATE")
-                # Another connection may have changed the schema before this one had the lock.
                 if capture.is_current:
                     break
-                self.close()
+                self.close()  # Another connection has changed the schema.
+                capture.follow_schema()
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode & 0xFF not in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
                 raise

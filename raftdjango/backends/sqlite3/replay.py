@@ -64,8 +64,8 @@ def replay(
     for step in history.steps:
         if must_yield():
             raise Interrupted
-        has_written |= step.kind in WRITES
-        is_sure = step.kind is Kind.READ and not (is_newer or has_written)
+        has_written |= (kind := step.kind) in WRITES
+        is_sure = kind is Kind.READ and not (is_newer or has_written)
         if not is_sure and (conflict := _repeat(local, perform, step, seen, is_newer=is_newer)):
             return conflict
     return None

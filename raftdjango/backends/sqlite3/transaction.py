@@ -131,9 +131,11 @@ class Transaction:
             return
         if self.is_open and django.wrapper.autocommit and not django.is_beginning:
             self.roll_back()  # A signal handler's exception has broken off a begin or an end.
-        if self.executor.aborted is not None and kind is Kind.SAVEPOINT:
-            return  # If this failed with autocommit off, Django would stay in `atomic()` for ever.
-        self.executor.raise_if_aborted()
+        if self.executor.aborted is not None:
+            # If a SAVEPOINT failed with autocommit off, Django would stay in `atomic()` for ever.
+            if kind is not Kind.SAVEPOINT:
+                self.executor.raise_if_aborted()
+            return
         self.committer.settle(kind)
         if django.is_beginning and statement.parsed.verb == "BEGIN":
             self.begin(statement.parsed.name)

@@ -50,12 +50,11 @@ def raise_verdict(outcome: Outcome, *, nothing_between: bool = False) -> None:
         raise TransactionConflict(
             _conflict_message(verdict), table=verdict.table, key=verdict.key, log_index=seen_at
         )
-    if kind is VerdictKind.INTEGRITY_ERROR:
-        raise IntegrityError(verdict.message) from _drivers_error(verdict.message)
-    if kind is VerdictKind.CONSTRAINT_CONFLICT:
-        if nothing_between:
-            # No other write came in between, so this transaction alone broke a deferred constraint.
-            raise IntegrityError(verdict.message) from _drivers_error(verdict.message)
+    is_constraint = kind is VerdictKind.CONSTRAINT_CONFLICT
+    # If no other write came in between, this transaction alone broke a deferred constraint.
+    if kind is VerdictKind.INTEGRITY_ERROR or (is_constraint and nothing_between):
+        raise integrity_error(verdict.message)
+    if is_constraint:
         raise ConstraintConflict(
             verdict.message, table=verdict.table, key=verdict.key, log_index=seen_at
         )
@@ -66,15 +65,16 @@ def raise_verdict(outcome: Outcome, *, nothing_between: bool = False) -> None:
     raise OperationalError(with_remedy(verdict.message))
 
 
-def _drivers_error(message: str) -> sqlite3.IntegrityError:
-    """Build the driver's exception, which Django promises as the `__cause__` of its own.
+def integrity_error(message: str) -> IntegrityError:
+    """Return Django's exception, with the driver's as the `__cause__` that Django promises.
 
     The message does not tell a primary key from other unique columns, so both get the code UNIQUE.
     """
-    error = sqlite3.IntegrityError(message)
+    error, cause = IntegrityError(message), sqlite3.IntegrityError(message)
     kind = _CONSTRAINTS.get(message.partition(" constraint failed")[0], "")
-    error.sqlite_errorname = f"SQLITE_CONSTRAINT{kind}"
-    error.sqlite_errorcode = getattr(sqlite3, error.sqlite_errorname)
+    cause.sqlite_errorname = f"SQLITE_CONSTRAINT{kind}"
+    cause.sqlite_errorcode = getattr(sqlite3, cause.sqlite_errorname)
+    error.__cause__ = cause
     return error
 
 

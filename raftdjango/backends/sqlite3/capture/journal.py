@@ -10,8 +10,6 @@ import datetime as dt
 import os
 from typing import TYPE_CHECKING
 
-from django.db import IntegrityError
-
 from raftdjango.backends.sqlite3.capture.assigned_columns import gather_assigned_columns
 from raftdjango.backends.sqlite3.capture.self_references import merge_self_updates
 from raftdjango.backends.sqlite3.capture.triggers import (
@@ -51,8 +49,6 @@ if TYPE_CHECKING:
 
 def operations(journal: Journal) -> Iterator[Operation]:
     """Yield the operations of the journal's rows that are not packed."""
-    if journal.foreign_keys_hold is False:
-        raise IntegrityError("FOREIGN KEY constraint failed")
     old: Row = ()
     assigned: Row = ()
     conflict: str | None = None

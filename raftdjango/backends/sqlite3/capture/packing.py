@@ -54,7 +54,8 @@ class Packer:
         self._capture = capture
         self._client = client
         self._is_writing = self._is_packing = False
-        self._failure: BaseException | None = None
+        self.failure: BaseException | None = None
+        """The error with which `run()` is to end. The driver would swallow it if it were raised."""
         self._is_large = False
         self._earlier_rows = 0
         """How many rows earlier statements have written. Only a large transaction counts them."""
@@ -71,7 +72,7 @@ class Packer:
         if self._is_writing:  # One of the project's SQL functions writes.
             write()
             return
-        self._measured = self._failure = None
+        self._measured = self.failure = None
         if self._is_large:
             self._earlier_rows = self._capture.length()
             self._is_large = self._earlier_rows > 0
@@ -79,11 +80,11 @@ class Packer:
             self._is_writing = True
             write()
         except sqlite3.Error:
-            if self._failure is None:
+            if self.failure is None:
                 raise
         finally:
             self._is_writing = False
-            failure, self._failure = self._failure, None
+            failure, self.failure = self.failure, None
         if failure is not None:
             raise PackingFailed(failure)
 
@@ -111,10 +112,6 @@ class Packer:
                 self._pack_or_measure()
         finally:
             self._is_packing = False
-
-    def fail(self, error: BaseException) -> None:
-        """Have `run()` end with this error. The driver would swallow it if it were raised."""
-        self._failure = error
 
     def _pack_or_measure(self) -> None:
         capture = self._capture
@@ -172,5 +169,4 @@ def _looks(packer: Packer) -> Iterator[bool]:
         except GeneratorExit:
             return
         except BaseException as error:
-            packer.fail(error)
-            has_failed = True
+            packer.failure, has_failed = error, True

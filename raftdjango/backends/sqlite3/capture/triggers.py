@@ -14,10 +14,12 @@ import re
 import sqlite3
 import weakref
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from itertools import count
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.utils.functional import cached_property
 
 from raftdjango.backends.sqlite3.capture.guard import JOURNAL, Guard
 from raftdjango.backends.sqlite3.capture.project_triggers import (
@@ -249,15 +251,15 @@ class Capture:
             self._forget_schema()
 
     def renew(self) -> None:
-        """Prepare for the next transaction: follow the schema, and create journal and triggers."""
+        """Create the journal, and triggers for recently written tables, outside a transaction.
+
+        Otherwise its rollback would remove them.
+        """
+        if self._has_journal and not self._recently_written:
+            return
         self.follow_schema()
         if not self._has_journal:
             self._create_journal()
-        if self._recently_written:
-            self._keep_recent_triggers()
-
-    def _keep_recent_triggers(self) -> None:
-        """Create triggers for recently written tables outside a transaction, so that they stay."""
         wanted = [name for name in self._recently_written if name not in self.installed]
         self._recently_written.clear()
         for name in wanted[: max(0, KEPT_TABLES_MAX - len(self.installed))]:
@@ -400,7 +402,7 @@ class Capture:
 
     def prepare_triggers_for_capture(self, sql: str) -> None:
         """Set up the project's triggers for a write whose rows are captured."""
-        project = self.project
+        project, guard = self.project, self.guard
         if project.shadow_table_pattern and (shadow := project.shadow_table_pattern.search(sql)):
             raise NotReplicable(
                 f'Not replicable: "{shadow[0]}" belongs to a virtual table. Write that one.'
@@ -410,24 +412,21 @@ class Capture:
         # Triggers see the rows that a REPLACE deletes only if `recursive_triggers` is on. Capture
         # triggers need to see them, but the project's must not, as on stock SQLite. If both kinds
         # may fire, recursion stays off and each node does the REPLACE itself.
-        recursive, self.guard.replace_clause = (
-            not project.tables or self.guard.wants_recursion,
-            None,
-        )
+        recursive, guard.replace_clause = not project.tables or guard.wants_recursion, None
         if not recursive and ((is_explicit := replaces_rows(sql)) or project.has_replace_clause):
             recursive = not project.may_fire(sql)
-            self.guard.replace_clause = None if recursive else " OR REPLACE" if is_explicit else ""
-        self._set_recursion(on=recursive)
+            guard.replace_clause = None if recursive else " OR REPLACE" if is_explicit else ""
+        if recursive is not guard.is_recursive:
+            self._set_recursion(on=recursive)
 
     def _set_recursion(self, *, on: bool) -> None:
-        if on is not self.guard.is_recursive:
-            self.connection.unguarded(f"PRAGMA recursive_triggers = {int(on)}")
-            self.guard.is_recursive = on
+        self.connection.unguarded(f"PRAGMA recursive_triggers = {int(on)}")
+        self.guard.is_recursive = on
 
     def prepare_triggers_for_statement(self) -> None:
         """Let only those of the project's triggers fire that fire on every node."""
         self.guard.replace_clause = None
-        if self.project.tables:
+        if self.project.tables and self.guard.is_recursive:
             self._set_recursion(on=False)
         if self.project.conditional:
             self.connection.unguarded(END_CONDITION)
@@ -475,8 +474,8 @@ class Capture:
         """Return a copy of the journal for the commit, whose foreign keys it may have checked."""
         journal = self.read()
         origins = journal.origins()
-        has_statements = any(op in {REPLACING, STATEMENT, RAW_TEXT} for _, op in origins)
-        if not (has_statements and self.foreign_keys_enabled()):
+        as_sql = {op for _, op in origins} & {REPLACING, STATEMENT, RAW_TEXT}
+        if not (as_sql and self.foreign_keys_enabled()):
             return journal
         written = {self.specs[number].name.lower() for number, _ in origins if number}
         return journal._replace(foreign_keys_hold=self._foreign_keys_hold(written))
@@ -498,10 +497,11 @@ class Capture:
         if not self._has_journal:
             return Journal([], {})
         # The journal has at least `WIDTH_MIN` columns, and fetching unused ones is slow.
-        width = max([4, *(len(spec.table.columns) for spec in self.specs.values())])
-        columns = ", ".join(f"c{position}" for position in range(min(width, self._width)))
-        where = "WHERE seq BETWEEN ? AND ? ORDER BY seq"
-        sql = f"SELECT spec, op, {columns} FROM temp.{JOURNAL} {where}"
+        width = max([4, *[len(spec.table.columns) for spec in self.specs.values()]])
+        columns = ", ".join([f"c{position}" for position in range(min(width, self._width))])
+        sql = (
+            f"SELECT spec, op, {columns} FROM temp.{JOURNAL} WHERE seq BETWEEN ? AND ? ORDER BY seq"
+        )
         with self.connection.lock:
             rows, is_raw = read_any_text(
                 self.connection, lambda: self.connection.rows(sql, (after + 1, until))

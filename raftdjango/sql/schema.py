@@ -243,27 +243,30 @@ def unique_indexes(connection: sqlite3.Connection, table: str) -> list[UniqueInd
     return indexes
 
 
-def foreign_keys(connection: sqlite3.Connection, *, parent: str | None = None) -> list[ForeignKey]:
-    """Return all foreign keys, or the ones that refer to `parent`, sorted by child table."""
+def foreign_keys(
+    connection: sqlite3.Connection, *, parent: str | None = None, child: str | None = None
+) -> list[ForeignKey]:
+    """Return all foreign keys, or those to `parent` or of `child`, sorted by child table."""
     rows = fetch_all(
         connection,
         'SELECT m.name, f.id, f."table", f.on_update, f.on_delete, f."from", f."to"'
         " FROM main.sqlite_master AS m, pragma_foreign_key_list(m.name, 'main') AS f"
         " WHERE m.type = 'table' AND (? IS NULL OR f.\"table\" = ? COLLATE NOCASE)"
-        " ORDER BY m.name, f.id, f.seq",
-        (parent, parent),
+        " AND m.name = ifnull(?, m.name) ORDER BY m.name, f.id, f.seq",
+        (parent, parent, child),
     )
     found = []
-    for (child, _, table, on_update, on_delete), pairs in groupby(rows, lambda row: row[:5]):
+    for (name, _, table, on_update, on_delete), pairs in groupby(rows, lambda row: row[:5]):
         columns, parent_columns = zip(*[row[5:] for row in pairs], strict=True)
         named = () if parent_columns[0] is None else parent_columns
-        found.append(ForeignKey(child, columns, table, named, on_update, on_delete))
+        found.append(ForeignKey(name, columns, table, named, on_update, on_delete))
     return found
 
 
-def violates_foreign_keys(connection: sqlite3.Connection, table: str) -> bool:
-    """Return whether a row of the table lacks its parent. This reads the whole table."""
-    return bool(fetch_all(connection, f"PRAGMA main.foreign_key_check({quote(table)})"))
+def orphans(connection: sqlite3.Connection, table: str) -> list[int | None]:
+    """Return the rowids of the table's rows that lack a parent. This reads the whole table."""
+    found = fetch_all(connection, f"PRAGMA main.foreign_key_check({quote(table)})")
+    return [rowid for _, rowid, _, _ in found]
 
 
 def database_path(connection: sqlite3.Connection) -> str:

@@ -2,27 +2,126 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing, nullcontext
+
 import pytest
 from django.db import IntegrityError, connection, transaction
+from django.db.models import F
 from django.test import TransactionTestCase
 
+from raftdjango.backends.sqlite3.capture import packing
+from tests.backend.blind_support import committed
 from tests.backend.helpers import elsewhere, entries, only, raw
 from tests.backend.models import Account, Booking
 
 
-class TestOrphan(TransactionTestCase):
-    def test_it_may_keep_its_missing_parent_but_not_get_another(self) -> None:
-        with connection.constraint_checks_disabled():
-            orphan = Booking.objects.create(account_id=404, amount=1)
-        for save in (orphan.save, transaction.atomic(orphan.save)):
-            orphan.account_id, orphan.amount = 404, orphan.amount + 1
-            save()
-            orphan.account_id = 405
-            with pytest.raises(IntegrityError):
-                save()
-        assert raw("SELECT account_id, amount FROM backend_booking") == [(404, 3)]
-        with pytest.raises(IntegrityError, match="404"):
-            connection.check_constraints()
+@pytest.fixture
+def orphan():
+    with connection.constraint_checks_disabled():
+        return Booking.objects.create(account_id=404)
+
+
+@committed
+@pytest.mark.parametrize("in_block", [False, True], ids=["alone", "in a block"])
+def test_an_orphan_cannot_be_given_its_missing_parent_again(orphan, in_block):
+    orphan.amount, found = 1, Booking.objects.filter(amount=0)
+    upsert = {"update_conflicts": True, "unique_fields": ["pk"], "update_fields": ["account"]}
+    for write in (
+        orphan.save,
+        lambda: orphan.save(update_fields=["account"]),
+        lambda: found.update(account=404, amount=1),
+        lambda: found.update(account=F("account")),
+        lambda: Booking.objects.bulk_update([orphan], ["account", "amount"]),
+        lambda: Booking.objects.bulk_create([orphan], **upsert),
+    ):
+        with pytest.raises(IntegrityError, match="FOREIGN KEY") as raised:
+            transaction.atomic(write)() if in_block else write()
+        assert raised.value.__cause__.sqlite_errorname == "SQLITE_CONSTRAINT_FOREIGNKEY"
+    assert found.count() == 1
+
+
+@committed
+def test_other_writes_stay_unexecuted_beside_an_orphan(orphan, proposed):
+    booking = Booking.objects.create(account=Account.objects.create(name="ada"))
+    booking.save()
+    orphan.save(update_fields=["amount"])
+    assert proposed[-2:] == [["BlindUpdate"], ["BlindUpdate"]]
+
+
+@committed
+def test_an_orphan_among_packed_rows(orphan, monkeypatch):
+    monkeypatch.setattr(packing, "UNPACKED_BYTES_MAX", 1)
+    with pytest.raises(IntegrityError, match="FOREIGN KEY"), transaction.atomic():
+        orphan.save()
+        Account.objects.create(name="x" * 10_000)
+        assert connection.replication.capture.read().packed
+
+
+@pytest.mark.django_db
+def test_in_a_test_case_an_orphan_waits_for_the_end_of_the_test(monkeypatch):
+    monkeypatch.setitem(connection.settings_dict["TEST"], "VERIFY", True)
+    orphan = Booking.objects.create(account_id=404)
+    orphan.save()
+    transaction.atomic(orphan.save)()
+    orphan.delete()
+
+
+FAMILY = [
+    "CREATE TABLE p (id INTEGER PRIMARY KEY, name TEXT COLLATE NOCASE UNIQUE)",
+    "CREATE TABLE c (id INTEGER PRIMARY KEY, n, a REFERENCES p DEFERRABLE INITIALLY DEFERRED,"
+    " b TEXT REFERENCES p (name) DEFERRABLE INITIALLY DEFERRED)",
+    "INSERT INTO p VALUES (1, 'ada')",
+    "INSERT INTO c VALUES (1, 0, 404, 'ADA'), (2, 0, 405, NULL), (3, 0, '1', 'nobody')",
+]
+KEEP = "UPDATE c SET a = a WHERE id = 1"
+
+
+@committed
+@pytest.mark.parametrize(
+    "statements",
+    [
+        [KEEP],
+        ["UPDATE c SET b = b WHERE id = 3"],
+        ["UPDATE c SET n = 1"],
+        ["UPDATE c SET b = b WHERE id < 3", "UPDATE c SET a = a WHERE id = 3"],
+        ["INSERT INTO p VALUES (2, 'bob')", KEEP],
+        [KEEP, "INSERT INTO p VALUES (404, 'late')"],
+        [KEEP, "UPDATE c SET a = 1 WHERE id = 1"],
+        [KEEP, "DELETE FROM c WHERE id = 1"],
+        ["SAVEPOINT s", KEEP, "ROLLBACK TO s", "UPDATE c SET n = 1"],
+        ["UPDATE c SET a = a, b = b WHERE id = 1", "INSERT INTO p VALUES (404, 'late')"],
+        ["UPDATE c SET a = a WHERE id = 2", "UPDATE c SET a = 1, b = 'Ada' WHERE id = 2"],
+    ],
+    ids="; ".join,
+)
+def test_a_block_among_orphans_commits_if_it_does_on_stock_sqlite(statements):
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock:
+        stock.executescript(";".join([*FAMILY, "PRAGMA foreign_keys = ON", "BEGIN", *statements]))
+        try:
+            stock.commit()
+        except sqlite3.IntegrityError:
+            outcome = pytest.raises(IntegrityError, match="FOREIGN KEY")
+        else:
+            outcome = nullcontext()
+    try:
+        with connection.constraint_checks_disabled(), transaction.atomic():
+            list(map(raw, FAMILY))
+        with outcome, transaction.atomic():
+            list(map(raw, statements))
+    finally:
+        with connection.constraint_checks_disabled(), transaction.atomic():
+            list(map(raw, ["DROP TABLE c", "DROP TABLE p"]))
+
+
+@committed
+def test_a_foreign_key_to_no_table_does_not_stop_writes_without_checks():
+    with connection.constraint_checks_disabled():
+        raw("CREATE TABLE c (id INTEGER PRIMARY KEY, a REFERENCES gone, b REFERENCES c (gone))")
+        try:
+            raw("UPDATE c SET a = a, b = b")
+        finally:
+            raw("DROP TABLE c")
 
 
 class TestDeferred(TransactionTestCase):

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 ATTEMPTS_MAX = 50
 """How often the worker proposes a transaction that keeps losing the write lock on its way."""
+_NO_PARENT = "FOREIGN KEY constraint failed"
 _REJECTED = "Nothing was written"
 """How the verdict begins on an entry that all nodes have rejected. It must not be sent again."""
 
@@ -191,6 +192,8 @@ class Committer:
                 return self._commit_in_pieces(journal)
             executor.prepare()  # Without a lease of its keys, the insert is sent whole.
             journal = self.local.capture.read_journal()
+        if self.local.capture.has_kept_orphan(journal):
+            raise integrity_error(_NO_PARENT)
         write_set = self.collect(journal)
         executor.close_local()
         if lock.hold is not None and not progress.history.changes_schema:
@@ -221,7 +224,7 @@ class Committer:
     def collect(self, journal: Journal) -> WriteSet | None:
         """Return the write-set of the journal, or None if no row has changed."""
         if journal.foreign_keys_hold is False:
-            raise integrity_error("FOREIGN KEY constraint failed")
+            raise integrity_error(_NO_PARENT)
         changes = self.executor.packer.operations(journal)
         if not changes:
             return None

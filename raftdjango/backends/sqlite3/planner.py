@@ -22,7 +22,7 @@ from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.backfills import is_backfill
 from raftdjango.backends.sqlite3.blind import by_key
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
-from raftdjango.entries import WHERE_LEVEL
+from raftdjango.entries import WHERE_LEVEL, BlindUpdate
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import foreign_keys
 from raftdjango.sql.values import NotBindable, bound_row, size_of
@@ -100,7 +100,23 @@ class Planner:
             rows = None if is_large else by_key.inserts(spec, insert, values)
             return None if rows is None else Unexecuted(rows)
         change = by_key.change_by_key(spec, sql, values) or self._by_condition(spec, sql, values)
-        return None if change is None else Unexecuted((change,))
+        if change is None or (type(change) is BlindUpdate and self._may_keep_orphan(spec, change)):
+            return None
+        return Unexecuted((change,))
+
+    def _may_keep_orphan(self, spec: TableSpec, update: BlindUpdate) -> bool:
+        """Return whether it assigns a violated foreign key, which appliers check only if changed."""
+        assigned = dict(update.changes).keys()
+        conditions = [sql for at, sql in spec.orphan_conditions if not assigned.isdisjoint(at)]
+        if not conditions:
+            return False
+        key, keys = quote(spec.table.columns[spec.table.key[0]]), [each for (each,) in update.keys]
+        rows = f"main.{quote(spec.name)} WHERE {key} IN ({', '.join('?' * len(keys))})"
+        sql = f"SELECT 1 FROM {rows} AND ({' OR '.join(conditions)})"
+        try:
+            return bool(self._local.connection.rows(sql, keys))
+        except sqlite3.Error:
+            return True  # The schema has just been changed.
 
     def _large_delete(self, spec: TableSpec, sql: str, values: Row) -> Unexecuted | None:
         """Count the rows of a DELETE. Return None if they are few, or if deleting them could fail."""

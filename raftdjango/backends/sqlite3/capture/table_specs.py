@@ -44,6 +44,8 @@ class TableSpec:
     database_has_triggers: bool
     update_of: frozenset[int] | None
     """The columns in `UPDATE OF` lists, or None if no UPDATE trigger fires on every node."""
+    orphan_conditions: Sequence[tuple[tuple[int, ...], str]]
+    """The columns of each foreign key, and an SQL condition for the rows that seem to violate it."""
 
     @property
     def name(self) -> str:
@@ -87,7 +89,25 @@ def read_spec(connection: sqlite3.Connection, name: str) -> TableSpec:
         real=frozenset(at for at, affinity in affinities if affinity == "REAL"),
         database_has_triggers=bool(triggers),
         update_of=_update_of(triggers, name, columns),
+        orphan_conditions=[] if found.declares("WITHOUT ROWID") else [*_orphans(connection, table)],
     )
+
+
+def _orphans(
+    connection: sqlite3.Connection, table: schema.TableDefinition
+) -> Iterator[tuple[tuple[int, ...], str]]:
+    """Yield the `orphan_conditions` of the foreign keys between stored columns that exist."""
+    for key in schema.foreign_keys(connection, child=table.name):
+        parent = schema.read_table(connection, key.parent)
+        if parent is None or not {*key.parent_columns} <= {*parent.column_names}:
+            continue
+        theirs = key.parent_columns or parent.key_names
+        if len(theirs) == len(key.columns) and {*key.columns} <= {*table.column_names}:
+            ours = [f"{quote(table.name)}.{quote(column)}" for column in key.columns]
+            same = [f"raftdjango_p.{quote(a)} = +{b}" for a, b in zip(theirs, ours, strict=True)]
+            parents = f"main.{quote(parent.name)} AS raftdjango_p WHERE {' AND '.join(same)}"
+            sql = f"{' NOT NULL AND '.join(ours)} NOT NULL AND NOT EXISTS (SELECT 1 FROM {parents})"
+            yield tuple(map(table.column_names.index, key.columns)), sql
 
 
 def _unique_columns(

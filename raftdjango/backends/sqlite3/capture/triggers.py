@@ -65,6 +65,11 @@ INSERTED, OLD, NEW, DELETED, STATEMENT = "I", "O", "N", "D", "S"
 UPDATE_BEGINS, ASSIGNED, MOVES_TO = "B", "A", "E"
 REPLACING = "R"
 """The next change may have replaced rows that the journal lacks. Its conflict clause is noted."""
+ORPHAN = "K"
+"""An update has assigned a foreign key its own value, whose parent seems to be missing.
+
+The row's rowid follows this letter, so that the origins of packed rows keep it.
+"""
 RAW_TEXT = "T"
 """No row is of this kind. Among the origins of rows it stands for text that is not valid UTF-8."""
 _CONFLICT = "raftdjango_conflict"
@@ -490,7 +495,22 @@ class Capture:
         if not any(key.on_update in schema.ROW_CHANGING_ACTIONS for key in keys):
             return None
         children = {key.child for key in keys if written & {key.child.lower(), key.parent.lower()}}
-        return not any(schema.violates_foreign_keys(self.connection, name) for name in children)
+        return not any(schema.orphans(self.connection, name) for name in children)
+
+    def has_kept_orphan(self, journal: Journal) -> bool:
+        """Return whether SQLite finds a parent missing for a row that is noted as `ORPHAN`.
+
+        SQLite checks each foreign key that an update assigns. The applier checks only changed ones.
+        """
+        noted = {
+            (self.specs[at].name, op) for at, op in journal.origins() if at and op[0] == ORPHAN
+        }
+        return any(
+            (table, f"{ORPHAN}{rowid}") in noted
+            for table in {table for table, _ in noted}
+            if self.foreign_keys_enabled() and schema.has_table(self.connection, table)
+            for rowid in schema.orphans(self.connection, table)
+        )
 
     def read(self, after: int = 0, until: int = INTEGER_MAX) -> Journal:
         """Return a copy of the rows with these numbers. Packed ones may include earlier rows."""
@@ -563,4 +583,11 @@ def _triggers(number: int, spec: TableSpec) -> dict[str, tuple[str, str]]:
     for at in spec.update_of or ():
         event = f"AFTER UPDATE OF {quote(table.columns[at])}"
         triggers[f"of_{at}"] = event, note(f"{ASSIGNED}{at}", old_key)
+    for key, (positions, is_orphan) in enumerate(spec.orphan_conditions):
+        is_kept = " AND ".join(f"{old[at]} IS {new[at]}" for at in positions)
+        triggers[f"orphan_{key}"] = (
+            f"AFTER UPDATE OF {', '.join(quote(table.columns[at]) for at in positions)}",
+            f"INSERT INTO {JOURNAL} (spec, op, guard) SELECT {number}, '{ORPHAN}' || _rowid_, 1 FROM"
+            f" main.{quote(table.name)} WHERE _rowid_ = NEW._rowid_ AND {is_kept} AND {is_orphan};",
+        )
     return {name: trigger for name, trigger in triggers.items() if trigger[1]}

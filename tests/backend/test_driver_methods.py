@@ -96,6 +96,11 @@ class TestDriverMethods(TransactionTestCase):
                 blob.write(b"XX")
         assert elsewhere(lambda: Account.objects.get(pk=account.pk)).name == "hello"
 
+    def test_the_backends_rollback_is_not_lent_from_the_drivers_cache(self) -> None:
+        transaction.atomic(Account.objects.count)()
+        with transaction.atomic(), pytest.raises(sqlite3.DatabaseError, match="not authorized"):
+            driver().execute("ROLLBACK")
+
     def test_the_guard_stays(self) -> None:
         self.refused(lambda: driver().set_authorizer(None), "set_authorizer")
         limit = sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH

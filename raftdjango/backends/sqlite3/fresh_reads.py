@@ -88,20 +88,14 @@ class Freshness:
             return
         level, began_at = scope.level, self._began_at
         moment = max(scope.entered_at, began_at)
-        if self._snapshot_satisfies(level, moment):
-            return
         if self._fresh_at >= moment - level.staleness_s:
-            self._snapshot_index = self._read_index()
-            if self._snapshot_satisfies(level, moment):
+            index = max(level.index, 0 if level.staleness_s == math.inf else self._fresh_index)
+            if self._snapshot_index < index:
+                self._snapshot_index = self._read_index()
+            if self._snapshot_index >= index:
                 return
         renew(partial(self.reach, level, moment))
         self._note_snapshot(began_at)
-
-    def _snapshot_satisfies(self, level: Level, moment: float) -> bool:
-        index = level.index
-        if level.staleness_s != math.inf:
-            index = max(index, self._fresh_index)
-        return self._fresh_at >= moment - level.staleness_s and self._snapshot_index >= index
 
     def _note_snapshot(self, began_at: float) -> None:
         # SQLite takes the snapshot later, so that shows at least what is known now.

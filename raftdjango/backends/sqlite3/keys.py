@@ -9,6 +9,7 @@ then gives the keys as parameters: see `Keys.pin`.
 from __future__ import annotations
 
 import sqlite3
+from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import OperationalError
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 RESERVE_S = 5.0
 """How long a transaction waits for a lease. Without the lease it only risks a conflict."""
-_COUNTERS = "SELECT name, max(CAST(ifnull(seq, 0) AS INT)) FROM main.sqlite_sequence GROUP BY name"
+_COUNTERS = "SELECT name, CAST(ifnull(seq, 0) AS INTEGER) FROM main.sqlite_sequence"
 _LEASED = "SELECT table_name, next_key - 1 FROM main.raftdjango_key"
 
 
@@ -144,7 +145,8 @@ class Keys:
 
     def _counters(self) -> dict[str, int]:
         try:
-            return dict(self._local.connection.rows(_COUNTERS))
+            # A table may have several rows, of which the largest counts. GROUP BY would be slower.
+            return dict(sorted(self._local.connection.rows(_COUNTERS), key=itemgetter(1)))
         except sqlite3.OperationalError as error:
             if "no such table" not in str(error):
                 raise

@@ -131,7 +131,7 @@ class ReplicatedDatabaseWrapperMixin:
 
     def replicated_cursor(self, factory: type[HoldingCursor]) -> ReplicatedCursor:
         """Return a cursor of this class that executes through the connection's transaction."""
-        cursor = self.replication.capture.connection.cursor(factory=factory)
+        cursor: HoldingCursor = self.replication.capture.connection.cursor(factory=factory)
         cursor.connection = self.connection
         cursor.execute_statement = self.replication.transaction.execute
         return cursor

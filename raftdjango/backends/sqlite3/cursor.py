@@ -167,11 +167,11 @@ class ReplicatedCursor(SQLiteCursorWrapper):
     def _batches(self) -> Iterator[list[Any]]:
         return iter(partial(self._fetch, partial(super().fetchmany, BATCH_ROWS)), [])
 
-    def _fetch(self, fetch: Callable[[], list[Any]]) -> Any:
+    def _fetch(self, fetch: Callable[[], list[Any]]) -> list[Any]:
         """Fetch rows as tuples, since a replay could not compare the objects of a row factory."""
         factory, self.row_factory = self.row_factory, None
         try:
-            return super().connection.fetch(fetch)  # type: ignore[attr-defined]
+            return super().connection.fetch(fetch)  # type: ignore[attr-defined,no-any-return]
         finally:
             self.row_factory = factory
 

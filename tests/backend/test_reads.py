@@ -6,7 +6,6 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3 import iterator
 from raftdjango.exceptions import TransactionConflict
 from tests.backend.block_support import meanwhile
 from tests.backend.helpers import elsewhere, raw
@@ -75,13 +74,13 @@ class TestIterator(TransactionTestCase):
     def test_connections_are_used_again_and_closed(self) -> None:
         for _ in range(5):
             list(Account.objects.iterator())
-        assert len(connection._chunk_pool._idle) == 1
+        assert len(connection._chunk_pool.idle) == 1
         running = Account.objects.iterator(chunk_size=2)
         next(running)
         connection.close()
-        assert connection._chunk_pool._idle == []
+        assert connection._chunk_pool.idle == []
         running.close()
-        assert connection._chunk_pool._idle == []
+        assert connection._chunk_pool.idle == []
 
     def test_an_iterator_reads_its_blocks_own_rows(self) -> None:
         with transaction.atomic():
@@ -90,7 +89,7 @@ class TestIterator(TransactionTestCase):
 
     def test_an_iterator_in_a_block_spills_many_rows_to_a_file(self) -> None:
         with pytest.MonkeyPatch.context() as patch, transaction.atomic():
-            patch.setattr(iterator, "ROWS_IN_MEMORY_MAX", 3)
+            patch.setattr("raftdjango.backends.sqlite3.cursor.BATCH_ROWS", 3)
             Account.objects.create(name="mine")
             found = [account.name for account in Account.objects.order_by("name").iterator()]
             assert found == [f"{n:03}" for n in range(10)] + ["mine"]
@@ -103,7 +102,7 @@ class TestIterator(TransactionTestCase):
     def test_an_iterator_in_a_block_is_a_read_that_must_hold(self) -> None:
         for rows_in_memory in (3, 1000):
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(iterator, "ROWS_IN_MEMORY_MAX", rows_in_memory)
+                patch.setattr("raftdjango.backends.sqlite3.cursor.BATCH_ROWS", rows_in_memory)
                 with transaction.atomic():
                     list(Account.objects.filter(name__lt="004").iterator())
                     meanwhile(lambda: Account.objects.filter(name="009").update(balance=7))

@@ -15,7 +15,7 @@ from raftdjango.backends.sqlite3.blind.by_key import answer_insert
 from raftdjango.backends.sqlite3.cursor import UnexecutedResult
 from raftdjango.backends.sqlite3.modes import Mode
 from raftdjango.backends.sqlite3.planner import Place, Unexecuted
-from raftdjango.backends.sqlite3.verdicts import CAME_FIRST, raise_verdict
+from raftdjango.backends.sqlite3.verdicts import CAME_FIRST, integrity_error, raise_verdict
 from raftdjango.client import LockedOut
 from raftdjango.conf import get_settings
 from raftdjango.entries import BlindInsert, ChangeWhere, Reads, VerdictKind, WriteSet
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 ATTEMPTS_MAX = 50
 """How often the worker proposes a transaction that keeps losing the write lock on its way."""
+_NO_PARENT = "FOREIGN KEY constraint failed"
 _REJECTED = "Nothing was written"
 """How the verdict begins on an entry that all nodes have rejected. It must not be sent again."""
 
@@ -77,7 +78,7 @@ class Committer:
 
     def write_alone(self, statement: UserStatement) -> bool:
         """Have the appliers execute the statement. Return False if it needs a transaction."""
-        if not statement.parsed.table or not self.local.capture.foreign_keys_enabled():
+        if not statement.parsed.table:
             return False
         version = self.schema_version()
         plan = self.executor.planner.plan(statement, Place.ALONE)
@@ -191,6 +192,8 @@ class Committer:
                 return self._commit_in_pieces(journal)
             executor.prepare()  # Without a lease of its keys, the insert is sent whole.
             journal = self.local.capture.read_journal()
+        if self.local.capture.has_kept_orphan(journal):
+            raise integrity_error(_NO_PARENT)
         write_set = self.collect(journal)
         executor.close_local()
         if lock.hold is not None and not progress.history.changes_schema:
@@ -220,6 +223,8 @@ class Committer:
 
     def collect(self, journal: Journal) -> WriteSet | None:
         """Return the write-set of the journal, or None if no row has changed."""
+        if journal.foreign_keys_hold is False:
+            raise integrity_error(_NO_PARENT)
         changes = self.executor.packer.operations(journal)
         if not changes:
             return None

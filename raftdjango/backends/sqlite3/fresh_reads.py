@@ -72,15 +72,12 @@ class Freshness:
         self.check_file()
         scope = in_force(self._django.alias)
         if scope is not None:
-            self._reach(scope.level, time.monotonic())
+            self.reach(scope.level)
 
     def before_transaction(self) -> None:
         """Wait for the level in force before a transaction begins and takes any lock."""
-        self.check_file()
         now = time.monotonic()
-        scope = in_force(self._django.alias)
-        if scope is not None:
-            self._reach(scope.level, now)
+        self.before_statement()
         self._note_snapshot(now)
 
     def inside_transaction(self, renew: Callable[[Callable[[], object]], None]) -> None:
@@ -91,20 +88,14 @@ class Freshness:
             return
         level, began_at = scope.level, self._began_at
         moment = max(scope.entered_at, began_at)
-        if self._snapshot_satisfies(level, moment):
-            return
         if self._fresh_at >= moment - level.staleness_s:
-            self._snapshot_index = self._read_index()
-            if self._snapshot_satisfies(level, moment):
+            index = max(level.index, 0 if level.staleness_s == math.inf else self._fresh_index)
+            if self._snapshot_index < index:
+                self._snapshot_index = self._read_index()
+            if self._snapshot_index >= index:
                 return
-        renew(partial(self._reach, level, moment))
+        renew(partial(self.reach, level, moment))
         self._note_snapshot(began_at)
-
-    def _snapshot_satisfies(self, level: Level, moment: float) -> bool:
-        index = level.index
-        if level.staleness_s != math.inf:
-            index = max(index, self._fresh_index)
-        return self._fresh_at >= moment - level.staleness_s and self._snapshot_index >= index
 
     def _note_snapshot(self, began_at: float) -> None:
         # SQLite takes the snapshot later, so that shows at least what is known now.
@@ -114,15 +105,11 @@ class Freshness:
 
     # -- waiting --------------------------------------------------------------------------------
 
-    def reach(self, level: Level) -> None:
-        """Wait until the local database satisfies this level, whichever level is in force."""
-        self._reach(level, time.monotonic())
-
-    def _reach(self, level: Level, moment: float) -> None:
+    def reach(self, level: Level, moment: float | None = None) -> None:
         """Wait until the local database satisfies the level for a read that began at `moment`."""
         timeout_s = level.timeout_s or get_settings().commit_timeout_s
         deadline = time.monotonic() + timeout_s
-        if not self._is_recent(level, moment):
+        if not self._is_recent(level, time.monotonic() if moment is None else moment):
             self._refresh_for(level, timeout_s)
         if self._index < level.index:
             self._note_index(self._await_index(level, deadline, timeout_s))

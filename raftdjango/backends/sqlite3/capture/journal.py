@@ -10,8 +10,6 @@ import datetime as dt
 import os
 from typing import TYPE_CHECKING
 
-from django.db import IntegrityError
-
 from raftdjango.backends.sqlite3.capture.assigned_columns import gather_assigned_columns
 from raftdjango.backends.sqlite3.capture.self_references import merge_self_updates
 from raftdjango.backends.sqlite3.capture.triggers import (
@@ -34,7 +32,6 @@ from raftdjango.entries import (
     Table,
     Update,
     Value,
-    pack_row,
     row_digest,
     unpack_row,
 )
@@ -44,7 +41,7 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.raw_text import RawText
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
+    from collections.abc import Container, Iterator
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
@@ -52,8 +49,6 @@ if TYPE_CHECKING:
 
 def operations(journal: Journal) -> Iterator[Operation]:
     """Yield the operations of the journal's rows that are not packed."""
-    if journal.foreign_keys_hold is False:
-        raise IntegrityError("FOREIGN KEY constraint failed")
     old: Row = ()
     assigned: Row = ()
     conflict: str | None = None
@@ -146,8 +141,3 @@ def new_pins() -> Pins:
     """Return fresh values for `random()` and `'now'` in a replicated statement."""
     now = dt.datetime.now(dt.UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
     return Pins(os.urandom(16), now)
-
-
-def note_statement(capture: Capture, sql: str, parameters: Sequence[Value], pins: Pins) -> None:
-    """Append a statement that every node will execute to the journal."""
-    capture.note(STATEMENT, 0, (sql, pack_row(parameters), pins.random_seed, pins.now))

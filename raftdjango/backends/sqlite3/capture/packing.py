@@ -54,7 +54,8 @@ class Packer:
         self._capture = capture
         self._client = client
         self._is_writing = self._is_packing = False
-        self._failure: BaseException | None = None
+        self.failure: BaseException | None = None
+        """The error with which `run()` is to end. The driver would swallow it if it were raised."""
         self._is_large = False
         self._earlier_rows = 0
         """How many rows earlier statements have written. Only a large transaction counts them."""
@@ -71,7 +72,7 @@ class Packer:
         if self._is_writing:  # One of the project's SQL functions writes.
             write()
             return
-        self._measured = self._failure = None
+        self._measured = self.failure = None
         if self._is_large:
             self._earlier_rows = self._capture.length()
             self._is_large = self._earlier_rows > 0
@@ -79,11 +80,11 @@ class Packer:
             self._is_writing = True
             write()
         except sqlite3.Error:
-            if self._failure is None:
+            if self.failure is None:
                 raise
         finally:
             self._is_writing = False
-            failure, self._failure = self._failure, None
+            failure, self.failure = self.failure, None
         if failure is not None:
             raise PackingFailed(failure)
 
@@ -112,10 +113,6 @@ class Packer:
         finally:
             self._is_packing = False
 
-    def fail(self, error: BaseException) -> None:
-        """Have `run()` end with this error. The driver would swallow it if it were raised."""
-        self._failure = error
-
     def _pack_or_measure(self) -> None:
         capture = self._capture
         if self._earlier_rows and self._measured is None:
@@ -133,8 +130,7 @@ class Packer:
         if journal.entries:
             part = self._encode(journal, journal.packed_bytes)
             size = journal.packed_bytes + len(part.data)
-            origins = frozenset((number, op) for number, op, _ in journal.entries)
-            rows = PackedRows(part, journal.length, size, origins, journal.has_raw_text)
+            rows = PackedRows(part, journal.length, size, frozenset(journal.origins(packed=False)))
             self._capture.replace_rows([*journal.packed, rows])
 
     def _encode(self, journal: Journal, size: int) -> Part:
@@ -173,5 +169,4 @@ def _looks(packer: Packer) -> Iterator[bool]:
         except GeneratorExit:
             return
         except BaseException as error:
-            packer.fail(error)
-            has_failed = True
+            packer.failure, has_failed = error, True

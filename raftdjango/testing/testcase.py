@@ -356,14 +356,15 @@ class FreshnessUnderTest(Freshness):
         """Commit a block that has ended, as the next statement would."""
         replication_of(self._django.wrapper).transaction.committer.settle()
 
-    def _note_index(self, index: int) -> None:
+    def note_index(self, index: int) -> None:
         if not in_test_case(self._django.wrapper):
-            super()._note_index(index)
+            super().note_index(index)
 
-    def _await_index(self, level: Level, deadline: float, timeout_s: float) -> int:
-        if in_test_case(self._django.wrapper) and (index := self._read_index()) < level.index:
+    def await_index(self, level: Level, deadline: float, timeout_s: float) -> int:
+        index = self._local.snapshot().index if in_test_case(self._django.wrapper) else level.index
+        if index < level.index:
             raise ClusterUnavailable(
                 f"A read was to show the database as of log index {level.index}, and this test's has "
                 f"come to {index}. No other process writes to it, so it will not come further."
             )
-        return super()._await_index(level, deadline, timeout_s)
+        return super().await_index(level, deadline, timeout_s)

@@ -230,6 +230,49 @@ def test_djangos_runner(project: Path) -> None:
     run_tests(project, "--parallel", "2", "--keepdb")
 
 
+SPAWNING = """
+    import multiprocessing
+
+    import django
+    from django.conf import settings
+    from django.test import TransactionTestCase
+
+    def order(name):
+        django.setup()
+        from shop.models import Order
+
+        settings.DATABASES["default"]["NAME"] = "test.sqlite3"  # as Channels does for its server
+        Order.objects.create(name=f"{name} after {Order.objects.count()}")
+
+    class Children(TransactionTestCase):
+        def test_each_way_to_start_one(self):
+            from shop.models import Order
+
+            for method in ("spawn", "forkserver"):
+                child = multiprocessing.get_context(method).Process(target=order, args=[method])
+                child.start()
+                child.join()
+                self.assertEqual(child.exitcode, 0)
+            names = Order.objects.order_by("pk").values_list("name", flat=True)
+            self.assertEqual(list(names), ["spawn after 0", "forkserver after 1"])
+"""
+
+
+def test_spawned_processes_write_to_a_named_test_database(project: Path) -> None:
+    (project / "spawning.py").write_text(dedent(SPAWNING))
+    with (project / "settings.py").open("a") as settings:
+        settings.write('DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}\n')
+    before = set(project.iterdir())
+    assert "Ran 1 test" in run(project, "-B", "-W", "error", "manage.py", "test", "spawning")
+    assert set(project.iterdir()) == before
+
+
+def test_a_replica_runs_the_tests_too(project: Path) -> None:
+    with (project / "settings.py").open("a") as settings:
+        settings.write('RAFTDJANGO = {"NODE_ID": "r1", "NODES": {"n1": "http://127.0.0.1:7001"}}\n')
+    assert "Ran 2 tests" in run(project, "manage.py", "test", "shop.tests.InOneTransaction")
+
+
 def test_a_projects_tests_pass_under_pytest(project: Path) -> None:
     for _ in range(2):
         said = run(project, "-m", "pytest", "-p", "no:cacheprovider", "-n", "2", "--reuse-db")

@@ -71,6 +71,8 @@ class ReplicatedDatabaseWrapperMixin:
         """Return Django's parameters for `sqlite3.connect()`, without `OPTIONS["raft"]`."""
         params: dict[str, Any] = super().get_connection_params()  # type: ignore[misc]
         params.pop("raft", None)
+        if follow_parent := getattr(self.creation, "follow_parent", None):  # type: ignore[attr-defined]
+            follow_parent()
         check_installed(self.alias)  # type: ignore[attr-defined]
         if self.is_in_memory_db():  # type: ignore[attr-defined]
             raise ImproperlyConfigured(

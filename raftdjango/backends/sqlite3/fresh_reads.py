@@ -112,7 +112,7 @@ class Freshness:
         if not self._is_recent(level, time.monotonic() if moment is None else moment):
             self._refresh_for(level, timeout_s)
         if self._index < level.index:
-            self._note_index(self._await_index(level, deadline, timeout_s))
+            self.note_index(self.await_index(level, deadline, timeout_s))
 
     def _is_recent(self, level: Level, moment: float) -> bool:
         if level.staleness_s == math.inf:
@@ -122,11 +122,11 @@ class Freshness:
             return False
         if self._index < index:
             found = self._read_index()
-            self._note_index(found)
+            self.note_index(found)
             return found >= index
         return True
 
-    def _await_index(self, level: Level, deadline: float, timeout_s: float) -> int:
+    def await_index(self, level: Level, deadline: float, timeout_s: float) -> int:
         index, pause_s = self._read_index(), PAUSE_S_MIN
         while index < level.index:
             left_s = deadline - time.monotonic()
@@ -156,7 +156,7 @@ class Freshness:
         index = self._ask_node(timeout_s)
         if not self._file.is_here():
             self._refuse_old_file()
-        self._note_index(index)
+        self.note_index(index)
         return index
 
     # -- the local file -------------------------------------------------------------------------
@@ -183,5 +183,5 @@ class Freshness:
         except ClusterUnavailable:
             return 0  # The raftnode has not set the database up yet.
 
-    def _note_index(self, index: int) -> None:
+    def note_index(self, index: int) -> None:
         self._index = max(self._index, index)

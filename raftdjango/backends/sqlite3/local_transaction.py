@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db.backends.utils import strip_quotes
+from django.db.backends import utils
 
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable
 from raftdjango.sql.explain import Explainer
@@ -73,7 +73,7 @@ class LocalTransaction:
     def spec(self, name: str) -> TableSpec | None:
         """Describe a table, or return None if its rows cannot be replicated."""
         try:
-            return self.capture.spec(strip_quotes(name))
+            return self.capture.spec(utils.strip_quotes(name))
         except NotReplicable:
             return None
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
+from django.db.backends import utils
 from django.db.backends.sqlite3 import schema
-from django.db.backends.utils import strip_quotes
 from django.db.transaction import atomic
 
 from raftdjango.backends.sqlite3.replication import replication_of
@@ -30,7 +30,7 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
         if is_shard(alias := self.connection.alias) and model._meta.auto_field is not None:
             self.execute(
                 "INSERT INTO sqlite_sequence (name, seq) VALUES (%s, %s)",
-                (strip_quotes(model._meta.db_table), automatic_keys(alias).start),
+                (utils.strip_quotes(model._meta.db_table), automatic_keys(alias).start),
             )
 
     def _remake_table(self, *args: Any, **kwargs: Any) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from django.db.backends.sqlite3.base import FORMAT_QMARK_REGEX
+from django.db.backends.sqlite3 import base
 
 from raftdjango.entries import ChangeWhere
 from raftdjango.sql import casts
@@ -67,7 +67,7 @@ def change_where(spec: TableSpec, sql: str, parameters: Row) -> ChangeWhere | No
 @lru_cache(maxsize=256)
 def _parse(sql: str) -> tuple[str, tuple[_Clause, ...]] | None:
     """Return what follows the table's name, rewritten for the applier, and its clauses."""
-    sql = FORMAT_QMARK_REGEX.sub("?", sql).replace("%%", "%")
+    sql = base.FORMAT_QMARK_REGEX.sub("?", sql).replace("%%", "%")
     if len(sql) > SQL_LENGTH_MAX:
         return None
     text = casts.without_casts(sql)

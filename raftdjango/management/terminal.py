@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import sys
+import threading
 import time
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.verbs.operation import Dialog
@@ -17,17 +18,46 @@ if TYPE_CHECKING:
     from raftdjango.files.progress import Progress
 
 UPDATE_INTERVAL_S = 0.2
+ESTIMATE_AFTER_S = 1.0
+
+
+class _Step(NamedTuple):
+    """A step with its last report, and the time and the share of its first."""
+
+    label: str
+    share: float
+    began: float
+    first_share: float
+
+    def describe(self, now: float) -> str:
+        passed_s = now - self.began
+        if self.share >= 1:  # What follows tells no progress, as SQLite's check does not.
+            return f"{self.label}: {_minutes(passed_s)} so far"
+        text = f"{self.label}: {int(100 * self.share)} %"
+        if passed_s < ESTIMATE_AFTER_S or self.share <= self.first_share:
+            return text
+        left_s = passed_s * (1 - self.share) / (self.share - self.first_share)
+        return f"{text}, {_minutes(left_s)} left"
+
+
+def _minutes(seconds: float) -> str:
+    return "{}:{:02}".format(*divmod(round(seconds), 60))
 
 
 class Terminal(Dialog):
-    """Writes to the streams of a command. Progress is shown only if stderr is a terminal."""
+    """Writes to the streams of a command. Progress is shown only to a person at a terminal.
+
+    A thread draws its line, so that the line also moves while a step reports nothing.
+    """
 
     def __init__(self, command: BaseCommand, *, wants_json: bool, has_agreed: bool) -> None:
         self.style, self._stdout, self._stderr = command.style, command.stdout, command.stderr
         self._wants_json = wants_json
         self._has_agreed = has_agreed
-        self._shows_progress = self._stderr.isatty()
-        self._shown_at = 0.0
+        self._shows_progress = self._stderr.isatty() and not wants_json
+        self._lock = threading.Lock()
+        self._step: _Step | None = None
+        self._is_drawing = False
         self._width = 0
 
     def say(self, text: str) -> None:
@@ -63,20 +93,36 @@ class Terminal(Dialog):
             raise CommandRefused("Nothing was changed.")
 
     def step(self, label: str) -> Progress:
-        return partial(self._show, label)
-
-    def _show(self, label: str, done: int, total: int) -> None:
-        """Rewrite the line, at most once in `UPDATE_INTERVAL_S` unless the step is complete."""
-        now = time.monotonic()
-        if self._shows_progress and (now - self._shown_at > UPDATE_INTERVAL_S or done >= total):
-            self._shown_at = now
-            text = f"{label}: {100 * done // max(total, 1)} %"
-            self._stderr.write(f"\r{text.ljust(self._width)}", style_func=str, ending="")
-            self._stderr.flush()
-            self._width = len(text)
+        return partial(self._note, label) if self._shows_progress else super().step(label)
 
     def end_progress(self) -> None:
         """Clear the line of progress for the output that follows."""
-        if self._width:
-            self._stderr.write("\r" + " " * self._width + "\r", style_func=str, ending="")
-            self._width = 0
+        with self._lock:
+            self._step = None
+            if self._width:
+                self._draw("", ending="\r")
+
+    def _note(self, label: str, done: int, total: int) -> None:
+        share = done / total if total else 1.0
+        with self._lock:
+            step = self._step
+            if step is None or step.label != label or share < step.share:
+                step = _Step(label, share, time.monotonic(), share)
+            self._step = step._replace(share=share)
+            if not self._is_drawing:
+                self._is_drawing = True
+                threading.Thread(target=self._keep_drawing, daemon=True).start()
+
+    def _keep_drawing(self) -> None:
+        while True:
+            time.sleep(UPDATE_INTERVAL_S)
+            with self._lock:
+                if self._step is None:
+                    self._is_drawing = False
+                    return
+                self._draw(self._step.describe(time.monotonic()))
+
+    def _draw(self, text: str, ending: str = "") -> None:
+        self._stderr.write(f"\r{text.ljust(self._width)}{ending}", style_func=str, ending="")
+        self._stderr.flush()
+        self._width = len(text)

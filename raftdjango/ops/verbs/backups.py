@@ -317,7 +317,7 @@ class Backup(FileOperation):
             else:
                 catch_up(alias)
                 check_not_diverged(alias, timeout_s=options.timeout)
-                index = back_up(database_path(alias), path, step("Copying"))
+                index = back_up(database_path(alias), path, step("Copying and checking"))
             size = path.stat().st_size
             if target is not None:
                 if (file := self._send(target, path, index)) is None:

@@ -29,6 +29,7 @@ class Vacuum(Operation):
     after_interrupt = "The database has its rows as before."
 
     def run(self) -> None:
+        self.dialog.begin("Rebuilding the file")
         done = vacuum(self.alias)
         later = "" if done.has_shrunk else " The file shrinks once its readers have finished."
         if not self.options.all or self.alias == replicated_aliases()[-1]:

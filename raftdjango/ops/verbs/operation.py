@@ -130,6 +130,10 @@ class Dialog:
         """Return the callback through which a long step reports `(done, total)`, in any unit."""
         return no_progress
 
+    def begin(self, label: str) -> None:
+        """Show that a long step runs, which cannot tell how far it is."""
+        self.step(label)(0, 0)
+
 
 class Operation:
     """One verb of `raftctl`. The class declares it, and an instance is one run of it."""

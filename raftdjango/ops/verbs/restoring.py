@@ -264,6 +264,7 @@ class Restore(FileOperation):
         """Check the backup, and show what it changes. Return whether it replaces any rows."""
         with self._source() as source:
             restore.prepare(source, self.dialog.step("Checking the file"))
+        self.dialog.begin("Comparing it with the database")
         changes = preview(database_path(self.alias), restore.path)
         self.result["tables"] = [each._asdict() for each in changes]
         if not (self.options.all and self.alias == KEYS_ALIAS):  # It never loses a row.
@@ -282,6 +283,7 @@ class Restore(FileOperation):
     def _replace(self, restore: PendingRestore, digest: bytes) -> None:
         # Keys are never taken back, so a command to undo their restore would be refused.
         way_back = WayBack() if self.alias == KEYS_ALIAS else self._keep_way_back(restore.size)
+        self.dialog.begin("Replacing the database")
         index = self.result["index"] = restore.commit(digest)
         for failure in self.result["away"]:
             self.dialog.say(f"{failure}. It will take another member's copy.")

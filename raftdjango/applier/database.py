@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import sqlite3
-import time
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from django.db.backends.sqlite3 import base as django_sqlite3
 
 from raftdjango.applier.regexp import regexp
+from raftdjango.files.durable import Pacer
 from raftdjango.files.modes import create_private
 
 if TYPE_CHECKING:
@@ -31,9 +30,7 @@ WAL_KEPT_BYTES = 64 * 1024 * 1024
 VALUE_BYTES_MAX = 1_000_000_000
 """SQLite's default limit for a value or row. Some builds allow more, but verdicts must not differ."""
 COPY_STEP_PAGES = 256
-"""The number of pages that `copy_database()` copies in one step."""
-COPY_PAUSE_S = 0.01
-"""The pause between two steps. With pages of 4 KiB, a copy runs at 60 to 80 MiB a second."""
+"""The number of pages that SQLite copies in one step."""
 
 
 def open_database(
@@ -111,9 +108,7 @@ def remove_database(path: Path) -> None:
         path.with_name(path.name + end).unlink(missing_ok=True)
 
 
-def copy_database(
-    source: sqlite3.Connection, path: Path, *, progress: Progress, pause_s: float = COPY_PAUSE_S
-) -> None:
+def copy_database(source: sqlite3.Connection, path: Path, *, progress: Progress) -> None:
     """Copy the database of `source` to a new file, in steps, so that writers can go on.
 
     The copy shows what the transaction of `source` shows. If there is none, one is begun and left
@@ -122,11 +117,9 @@ def copy_database(
 
     def step(status: int, remaining: int, total: int) -> None:
         progress(total - remaining, total)
-        if pause_s:
-            # If the whole copy were flushed at once, it would delay the log's syncs for seconds.
-            os.fsync(file.fileno())
-            time.sleep(pause_s)
+        pacer.keep_up(file.fileno())
 
+    pacer = Pacer()
     _begin_reading(source)
     create_private(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as target, path.open("rb") as file:

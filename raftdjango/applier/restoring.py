@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import editing_copy
+from raftdjango.applier.database import COPY_STEP_PAGES, editing_copy
 from raftdjango.applier.digests import user_tables
 from raftdjango.applier.errors import Locked
 from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
-from raftdjango.sql.schema import objects
+from raftdjango.files.durable import Pacer
+from raftdjango.sql.schema import database_path, objects
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import TABLES, existing_system_tables
 
@@ -99,7 +100,7 @@ def copy_into(live: sqlite3.Connection, new: sqlite3.Connection, timeout_s: floa
 
     Raise `Locked`, and change nothing, if another process holds SQLite's write lock too long.
     """
-    began = time.monotonic()
+    began, pacer, wal = time.monotonic(), Pacer(), f"{database_path(live)}-wal"
 
     def step(status: int, remaining: int, total: int) -> None:
         if (
@@ -107,9 +108,13 @@ def copy_into(live: sqlite3.Connection, new: sqlite3.Connection, timeout_s: floa
             and time.monotonic() - began > timeout_s
         ):
             raise Locked("Another process holds the database's write lock.")
+        if status == sqlite3.SQLITE_OK:  # The last step syncs by itself.
+            # SQLite has no locks on this file, so closing it releases none.
+            with suppress(FileNotFoundError), open(wal, "rb") as file:  # noqa: PTH123
+                pacer.keep_up(file.fileno())
 
     live.execute("PRAGMA synchronous = FULL")
     try:
-        new.backup(live, progress=step, sleep=POLL_S)
+        new.backup(live, pages=COPY_STEP_PAGES, progress=step, sleep=POLL_S)
     finally:
         live.execute("PRAGMA synchronous = NORMAL")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.files.modes import private
@@ -11,6 +11,30 @@ from raftdjango.files.modes import private
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
+
+SYNC_BYTES = 16 * 1024 * 1024
+
+
+class Pacer:
+    """Has the disk keep up with a large file that is being written, from its beginning to its end.
+
+    If all of it were flushed at once, the log's syncs on the same disk would wait for seconds.
+    """
+
+    def __init__(self) -> None:
+        self._flushing = self._synced = 0
+
+    def keep_up(self, descriptor: int) -> None:
+        """Begin to flush what the file has gained, and wait for the disk now and then."""
+        size = os.fstat(descriptor).st_size
+        if size >= self._synced + SYNC_BYTES:
+            os.fsync(descriptor)
+            self._synced = size
+        elif size > self._flushing and hasattr(os, "posix_fadvise"):
+            # Linux begins to write these pages, and keeps them cached since they are still dirty.
+            with suppress(OSError):
+                os.posix_fadvise(descriptor, self._flushing, 0, os.POSIX_FADV_DONTNEED)
+        self._flushing = size
 
 
 @contextmanager

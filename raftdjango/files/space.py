@@ -33,6 +33,14 @@ def needed_to_resume(command_bytes_max: int) -> int:
     return SEGMENT_BYTES + 2 * command_bytes_max
 
 
+def to_replace(database: Path, size: int) -> int:
+    """Return the free bytes with which SQLite replaces a database's content by one of `size`.
+
+    All of that passes through the write-ahead log, and the file may have to grow.
+    """
+    return size + max(0, size - (database.stat().st_size if database.exists() else 0))
+
+
 def shortage(folders: Iterable[Path], size: int = LOW_BYTES, fraction: float = LOW_FRACTION) -> str:
     """Describe the first folder that is short of space, or return "" if none is.
 

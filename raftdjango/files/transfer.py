@@ -6,6 +6,7 @@ import hashlib
 import os
 from typing import TYPE_CHECKING
 
+from raftdjango.files.durable import Pacer
 from raftdjango.files.modes import private
 
 if TYPE_CHECKING:
@@ -14,8 +15,8 @@ if TYPE_CHECKING:
     from raftdjango.files.progress import Progress
 
 CHUNK_BYTES = 1024 * 1024
-SYNC_BYTES = 4 * CHUNK_BYTES
-"""One sync at the end would stall the logs on the same disk, and outlast its request."""
+WINDOW = 4
+"""How many chunks are on their way at a time, so that neither end waits for the other."""
 
 
 def digest_of(path: Path, progress: Progress) -> bytes:
@@ -33,14 +34,22 @@ class IncomingFile:
 
     def __init__(self, path: Path, size: int, digest: bytes) -> None:
         self.path, self.size, self.digest = path, size, digest
-        self.received = self._synced = 0
-        self._sum = hashlib.sha256()
+        self.received = 0
+        self._sum, self._pacer = hashlib.sha256(), Pacer()
+        self._early: dict[int, bytes] = {}
         open(path, "wb", opener=private).close()
 
     @property
     def is_complete(self) -> bool:
         """Whether all of the file is here. It is then durable, and has the digest."""
         return self.received >= self.size
+
+    def put(self, offset: int, data: bytes) -> None:
+        """Take a chunk that may have overtaken others, or that is here already."""
+        if offset == self.received or (offset > self.received and len(self._early) < WINDOW):
+            self._early[offset] = data
+        while chunk := self._early.pop(self.received, None):
+            self.add(chunk)
 
     def add(self, data: bytes) -> None:
         """Append the next chunk."""
@@ -49,9 +58,7 @@ class IncomingFile:
             file.seek(self.received)
             file.write(data)
             file.flush()
-            if received >= min(self.size, self._synced + SYNC_BYTES):
-                os.fsync(file.fileno())
-                self._synced = received
+            (os.fsync if received >= self.size else self._pacer.keep_up)(file.fileno())
         self._sum.update(data)
         if received >= self.size and self._sum.digest() != self.digest:
             raise DamagedOnItsWay("it was damaged on its way")

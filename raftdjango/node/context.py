@@ -96,7 +96,9 @@ class Context:
         self.damage = ""
         """What is wrong with the database's file, once that is certain. A copy gets a new file."""
         self.waits_for = ""
-        """Why no other node has given this one a copy or a place, as the end of a line."""
+        """Why this node has no copy or no place yet, as the end of a line."""
+        self.copied_bytes: tuple[int, int] | None = None
+        """How much of a copy is here, and its size, which is 0 while another node makes it."""
         self.must_reopen = asyncio.Event()
         self.need: NeedsCopy | None = None
         """Why the database has to be replaced when the group is reopened."""

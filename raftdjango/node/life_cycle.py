@@ -100,6 +100,8 @@ class LifeCycle(ABC):
             await self._close()
             await unless(stop, self._on_failure(error))
             context.need = None
+        finally:
+            context.copied_bytes = None
 
     async def _install_when_unlocked(self) -> None:
         path = self.context.database
@@ -108,6 +110,7 @@ class LifeCycle(ABC):
                 try:
                     return await offload(self._install)
                 except Locked as error:
+                    self.context.copied_bytes = None  # `raftctl resync` must not wait for ever.
                     why = f"A copy cannot replace {path}: another program keeps its write lock"
                     if self._process.stop.is_set():
                         raise StartRefused(f"{why}.") from error

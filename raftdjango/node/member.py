@@ -153,6 +153,7 @@ class Member(LifeCycle):
             "expected": {},
             "ready": False,
             "not_ready_reason": reason,
+            "copied_bytes": context.copied_bytes,
             "may_serve_reads": False,
             "read_only": True,
             "differs": "",

@@ -22,6 +22,7 @@ from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
+from raftdjango.files.durable import Pacer
 from raftdjango.files.modes import PRIVATE
 from raftdjango.files.space import shortage
 from raftdjango.node.database.uploads import space_problem
@@ -42,8 +43,8 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.connection import LockedConnection
     from raftdjango.files.progress import Progress
 
-    Lacking = Callable[[int], str]
-    """Says why there is no space for a file of this size, or returns an empty string."""
+    Lacking = Callable[[int, int], str]
+    """Says why there is no space for a file of this size, of which so much is still to come."""
 
 LITESTREAM_TABLES = ("_litestream_lock", "_litestream_seq")
 """Litestream adds these to each database that it backs up. They hold no data of the project."""
@@ -72,14 +73,14 @@ def copy_file(source: Path, path: Path, progress: Progress) -> None:
     """Copy the database `source` to `path` as an ordinary file, and refuse a damaged one."""
     with _refusing(source):
         # The copy does not go to the node's disk.
-        _copy(source, path, lambda size: shortage([path.parent], size, 1), progress)
+        _copy(source, path, lambda size, rest: shortage([path.parent], rest, 1), progress)
 
 
 def _copy(
     source: Path, path: Path, lacking: Lacking, progress: Progress, *, is_open: bool = False
 ) -> None:
-    def check_space(size: int) -> None:
-        if why := lacking(size):
+    def check_space(size: int, rest: int) -> None:
+        if why := lacking(size, rest):
             raise CommandRefused(
                 gettext("There is not enough free space to prepare the file: %(why)s.")
                 % {"why": why}
@@ -90,16 +91,17 @@ def _copy(
     remove_database(path)
     path.touch(PRIVATE)
     if is_compressed:
+        pacer = Pacer()
         with path.open("wb") as file:
             for data in unpack(source, progress):
-                # The size is known only at the end, and the node's disk must not fill up before. Of
-                # the space that the file needs, it has taken a third by now.
-                check_space(file.tell() * 2 // 3 + len(data))
+                # The size is known only at the end, and the node's disk must not fill up before.
+                check_space(file.tell() + len(data), len(data))
                 file.write(data)
+                pacer.keep_up(file.fileno())
     else:
-        check_space(source.stat().st_size)
+        check_space(size := source.stat().st_size, size)
         with closing(connect_read_only(source)) as original:
-            copy_database(original, path, progress=progress, pause_s=0)
+            copy_database(original, path, progress=progress)
     check_and_make_ordinary(path)
 
 

@@ -158,7 +158,7 @@ def read_copy(alias: str, copy: Path | None, path: Path, progress: Progress) -> 
     """
     group_dir = get_settings().group_dir(group_of(alias))
     with closing(connect_read_only(copy) if copy else sqlite3.connect(":memory:")) as source:
-        copy_database(source, path, progress=progress, pause_s=0)
+        copy_database(source, path, progress=progress)
     try:
         if copy == database_path(alias).resolve():
             # Applying a restore would use up its uploaded file, so none is offered.

@@ -24,7 +24,7 @@ from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.files.durable import sync_file
-from raftdjango.files.transfer import digest_of
+from raftdjango.files.transfer import WINDOW, digest_of
 from raftdjango.node.database.uploads import FOLDER, keep
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
@@ -48,7 +48,7 @@ CHUNK_BYTES = 768 * 1024
 KEPT_MS = 24 * 3600 * 1000
 """For how long, in cluster time, members keep an uploaded file that no entry has named yet."""
 APPLY_TIMEOUT_S = 600.0
-"""How long to wait until the entry is committed and this machine has replaced its database."""
+"""How long to wait until the entry is committed. Replacing the database may take longer."""
 
 
 class Recipient(NamedTuple):
@@ -126,7 +126,7 @@ class PendingRestore:
         expires_at_ms = client.cluster_time_ms() + int(2000 * APPLY_TIMEOUT_S)
         command = encode_command(Command(proposal_id, expires_at_ms, Restore(digest)))
         try:
-            outcome = client.propose(proposal_id, command, timeout_s=APPLY_TIMEOUT_S)
+            outcome = client.propose(proposal_id, command, timeout_s=APPLY_TIMEOUT_S, patient=True)
         except CommitUncertain as uncertain:
             raise CommandRefused(
                 gettext(
@@ -194,18 +194,21 @@ class FileUpload:
         return {member.name: why for member, why in zip(members, errors, strict=True) if why}
 
     def _send(self, member: Recipient, progress: Progress) -> None:
-        offset = 0
+        def send_chunk(offset: int) -> int:
+            data = os.pread(file.fileno(), CHUNK_BYTES, offset)
+            upload = Upload(self._until_ms, self._name, self._digest, self._size, offset, data)
+            return node.ask(upload).offset
+
+        arrived, window = 0, WINDOW
         with (
             self._caller.member(member.name, member.address) as node,
             self._path.open("rb") as file,
         ):
-            while offset < self._size:
-                file.seek(offset)
-                data = file.read(CHUNK_BYTES)
-                upload = Upload(self._until_ms, self._name, self._digest, self._size, offset, data)
-                # The member answers how many bytes it has. After a restart that is less than was
-                # sent.
-                offset = node.ask(upload).offset
-                self._sent[member.name] = offset
+            while offsets := range(arrived, self._size, CHUNK_BYTES)[:window]:
+                # The member answers how many bytes it has. That is less than was sent after its
+                # restart, and if it runs 0.3, which drops a chunk that has overtaken another.
+                arrived = self._sent[member.name] = max(map_in_threads(send_chunk, offsets))
+                if arrived <= offsets[-1]:
+                    window = 1
                 progress(min(self._sent.values()), self._size)
         del self._sent[member.name]

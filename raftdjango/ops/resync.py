@@ -6,16 +6,21 @@ With `AUTO_RESYNC` the raftnode does that by itself: see `node/database/comparin
 from __future__ import annotations
 
 import time
+from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
 from raftdjango.conf import get_settings, group_of
+from raftdjango.files.progress import no_progress
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import get_overview, status_of_member
-from raftdjango.ops.status import Unreachable, get_status, polling
+from raftdjango.ops.status import Unreachable, get_status
+
+if TYPE_CHECKING:
+    from raftdjango.files.progress import Progress
 
 POLL_S = 0.3
 
@@ -27,13 +32,23 @@ def begin_resync(alias: str, node: str = "", *, timeout_s: float, asked_by: str 
     note(alias, "request", f"Asked to resync {node}.", node=node, asked_by=asked_by)
 
 
-def resync(alias: str, node: str, *, timeout_s: float, copy_timeout_s: float) -> int:
-    """Start a resync, wait until the member serves the copy, and return its applied index."""
+def resync(
+    alias: str,
+    node: str,
+    *,
+    timeout_s: float,
+    copy_timeout_s: float,
+    progress: Progress = no_progress,
+) -> int:
+    """Start a resync, wait until the member serves the copy, and return its applied index.
+
+    The time in which a copy is being made, sent or installed does not count for `copy_timeout_s`.
+    """
     begin_resync(alias, node, timeout_s=timeout_s)
     address = _address(alias, node, timeout_s)
-    reason = "it gives no status"
-    time.sleep(POLL_S)  # At first the member may still serve an earlier copy.
-    for _ in polling(copy_timeout_s, POLL_S):
+    reason, deadline = "it gives no status", time.monotonic() + copy_timeout_s
+    while time.monotonic() < deadline:
+        time.sleep(POLL_S)  # At first the member may still serve an earlier copy.
         try:
             if address:
                 status = status_of_member(alias, node, address, timeout_s=timeout_s)
@@ -45,7 +60,10 @@ def resync(alias: str, node: str, *, timeout_s: float, copy_timeout_s: float) ->
             if status.get("from_copy", True):
                 return status["applied_index"]
             _request(alias, node, address)  # The raftnode was restarted and has forgotten it.
-        reason = status["not_ready_reason"]
+        reason, copied = status["not_ready_reason"], status.get("copied_bytes")
+        if copied:
+            deadline = time.monotonic() + copy_timeout_s
+        progress(*copied or (0, 0))
     raise CommandRefused(
         gettext(
             "Node %(node)s is still copying the database: %(reason)s. See how it goes on: "

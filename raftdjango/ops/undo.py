@@ -57,8 +57,7 @@ def keep_way_back(alias: str, restored_bytes: int, progress: Progress) -> WayBac
             return WayBack()
     if timeline := _archive_with_all(alias):
         return WayBack(timeline)
-    # `space_problem` asks for three times the size, and the restore still needs its share.
-    if why := space_problem(folder, database, restored_bytes + database.stat().st_size // 3):
+    if why := space_problem(folder, database, restored_bytes, stored=database.stat().st_size):
         raise CommandRefused(gettext("There is no room for a backup: %(why)s.") % {"why": why})
     file = folder / f"before-restore-{datetime.now(UTC):%Y%m%dT%H%M%S%f}.sqlite3"
     try:

@@ -220,6 +220,7 @@ class Status(TypedDict, total=False):
     # What has happened:
     healed: str
     from_copy: bool
+    copied_bytes: tuple[int, int] | None
     compared_index: int | None
     rejected_entries: list[int]
     last_backup: EventStatus | None

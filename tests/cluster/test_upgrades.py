@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shutil
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -113,6 +116,29 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
     assert reader.call("items", "shared") == {"shared": rounds}
     assert reader.call("balances", "shared") == [rounds]
     assert "0.1 or 0.2" not in "".join(map(cluster.log_of, cluster.machines))
+    cluster.assert_quiet_logs()
+
+
+def test_both_releases_give_and_take_files_of_many_chunks(
+    bare_cluster: Cluster, previous: Path
+) -> None:
+    cluster, file = bare_cluster, bare_cluster.folder / "file.sqlite3"
+    with closing(sqlite3.connect(file)) as connection:
+        connection.execute("CREATE TABLE large (id INTEGER PRIMARY KEY, data BLOB)")
+        connection.execute("INSERT INTO large VALUES (1, randomblob(7000000))")
+        connection.commit()
+    cluster.roots["n1"] = previous
+    cluster.start()
+    for name in cluster.names:
+        cluster.await_level(name)
+    for name in ("n1", "n2"):
+        assert "another member's copy" not in cluster.raftctl(name, "restore", str(file), "--yes")
+    cluster.settle()
+    for name, other in (("n1", "n[23]"), ("n2", "n1")):
+        cluster.raftctl("n3", "resync", name, "--yes")
+        assert re.search(f"Took a copy of the database from {other}", cluster.log_of(name))
+        cluster.settle()
+    cluster.assert_equal()
     cluster.assert_quiet_logs()
 
 

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.files import transfer
+from raftdjango.files import durable, transfer
 from raftdjango.files.transfer import DamagedOnItsWay, IncomingFile, digest_of
 
 DATA = b"0123456789"
@@ -46,9 +46,26 @@ def test_a_file_with_another_digest_is_not_complete(file, last):
     assert not file.is_complete
 
 
+def test_chunks_may_overtake_each_other_and_come_twice(file):
+    for offset in (4, 8, 4, 2):
+        file.put(offset, DATA[offset : offset + 2])
+    assert file.received == 0
+    for offset in (0, 0):
+        file.put(offset, DATA[:2])
+        assert file.received == 6
+    file.put(6, DATA[6:8])
+    assert (file.is_complete, file.path.read_bytes()) == (True, DATA)
+
+
+def test_only_a_few_early_chunks_are_kept(file):
+    for offset in (*range(1, 10), 0):
+        file.put(offset, DATA[offset : offset + 1])
+    assert file.received == 1 + transfer.WINDOW
+
+
 def test_it_is_synced_on_the_way_and_at_its_end(file, monkeypatch):
     sizes = []
-    monkeypatch.setattr(transfer, "SYNC_BYTES", 4)
+    monkeypatch.setattr(durable, "SYNC_BYTES", 4)
     with mock.patch.object(os, "fsync", lambda opened: sizes.append(os.fstat(opened).st_size)):
         for byte in DATA:
             file.add(bytes([byte]))

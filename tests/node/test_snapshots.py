@@ -22,6 +22,7 @@ from tests.node.notes import (
     form_with_notes,
     log_folder,
 )
+from tests.simulated_nodes.clockwork import Event
 from tests.simulated_nodes.cluster import Cluster
 from tests.simulated_nodes.commands import run_command
 from tests.waiting import wait_until
@@ -100,6 +101,50 @@ def test_the_sender_is_killed_in_the_middle(cluster, notes):
     notes.assert_everywhere()
     assert f"{NO_COPY_FROM_N1}: it has another copy by now" in cluster.log_of("n3")
     assert not list(cluster.folder.rglob("copy.*"))
+
+
+def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
+    offsets = []
+
+    def break_off(sender, to, answer):
+        if answer.copy.data:
+            offsets.append(answer.copy.offset)
+            if len(offsets) == 3:
+                cluster.network.isolate("n3")
+        return answer
+
+    cluster.network.carry_answer = break_off
+    cluster.start("n3")
+    wait_until(lambda: NO_COPY_FROM_N1 in cluster.log_of("n3"), "n3 to give up")
+    cluster.network.cut_between("n2", "n3")
+    cluster.network.cut -= {("n1", "n3"), ("n3", "n1")}
+    wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "the copy")
+    cluster.network.mend()
+    notes.assert_everywhere()
+    assert offsets.count(0) == 1
+
+
+def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
+    cluster, notes, monkeypatch
+):
+    checked = Event()
+    findings = iter(["page 3 is never used"])
+    monkeypatch.setattr(copies, "check_file", lambda path: checked.wait() and next(findings, ""))
+    cluster.start("n3")
+
+    def has_all():
+        received, size = cluster.status("n3").get("copied_bytes") or (0, 0)
+        return 0 < received == size
+
+    wait_until(has_all, "the last chunk")
+    cluster.pass_time(COPY_IDLE_S + 5)
+    assert not ask(cluster).name, "a node of 0.3 installs what has a name"
+    assert "Took a copy" not in cluster.log_of("n3")
+    checked.set()
+    notes.assert_everywhere()
+    assert "Took a copy of the database from n2" in cluster.log_of("n3")
+    assert "Took a copy of the database from n1" not in cluster.log_of("n3")
+    assert cluster.status("n3")["copied_bytes"] is None
 
 
 def test_a_copy_fills_no_disk(cluster, notes):

@@ -151,7 +151,7 @@ def test_unpacking_stops_before_the_disk_is_full(
     (tmp_path / "packed").write_bytes(gzip.compress(whole, 1))
     monkeypatch.setattr(
         "raftdjango.ops.adopt.space_problem",
-        lambda folder, database, size: "full" * (size > 3 << 20),
+        lambda folder, database, size, stored: "full" * (size > 3 << 20),
     )
     assert "not enough free space" in refusal(tmp_path / "packed")
     assert (tmp_path / "new").stat().st_size < 5 << 20

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import hashlib
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from raftdjango.exceptions import CommitUncertain
+from raftdjango.files.transfer import IncomingFile
+from raftdjango.node.link.calls import Upload
 from raftdjango.ops import restore
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore import PendingRestore
@@ -59,6 +65,44 @@ def test_a_majority_of_the_voters_has_it_first(
         with pytest.raises(CommandRefused, match=r"Nothing was changed.*\n.*n2: does not answer"):
             pending.send(quiet, quiet)
         assert pending.path.exists()
+
+
+@pytest.mark.parametrize("keeps_early_chunks", [True, False], ids=["this release", "0.3"])
+def test_an_upload_arrives_although_its_chunks_overtake_each_other(
+    pending: PendingRestore, monkeypatch: pytest.MonkeyPatch, keeps_early_chunks: bool
+) -> None:
+    pending.path.write_bytes(data := bytes(range(200)))
+    digest, batches = hashlib.sha256(data).digest(), []
+    file = IncomingFile(pending.path.with_name("arrived"), len(data), digest)
+
+    def receive(upload: Upload) -> SimpleNamespace:
+        if keeps_early_chunks or upload.offset == file.received:
+            file.put(upload.offset, upload.data)
+        return SimpleNamespace(offset=file.received)
+
+    def last_first(send: Any, items: Any) -> list[Any]:
+        batches.append(len(items))
+        return [send(each) for each in reversed(items)]
+
+    caller = SimpleNamespace(member=lambda *_: nullcontext(SimpleNamespace(ask=receive)))
+    monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: caller)
+    monkeypatch.setattr(restore, "map_in_threads", last_first)
+    monkeypatch.setattr(restore, "CHUNK_BYTES", 19)
+    upload = restore.FileUpload("default", pending.path, digest, 1000)
+    assert upload.send([restore.Recipient("n2", "", voter=True)], quiet) == {}
+    assert (file.is_complete, file.path.read_bytes()) == (True, data)
+    assert batches[1:] == ([4, 4, 3] if keeps_early_chunks else [4] + [1] * 10)
+
+
+def test_it_waits_for_as_long_as_the_database_is_being_replaced(
+    pending: PendingRestore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose = mock.Mock(side_effect=CommitUncertain("No leader."))
+    client = SimpleNamespace(cluster_time_ms=lambda: 1000, propose=propose)
+    monkeypatch.setattr(restore, "node_client", lambda alias: client)
+    with pytest.raises(CommandRefused, match="not known yet"):
+        pending.commit(bytes(32))
+    assert propose.call_args.kwargs["patient"]
 
 
 def test_ctrl_c_waits_for_no_silent_member() -> None:

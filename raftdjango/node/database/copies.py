@@ -1,8 +1,9 @@
 """Makes a copy of this node's database for a node that needs one, and serves it in chunks.
 
-SQLite's backup interface copies the database from within one read transaction, with pauses, so
-writes continue meanwhile. The file is then unlinked and kept open, so that it cannot outlive this
-process. SQLite checks the copy first, since the backup interface would pass damaged pages on.
+SQLite's backup interface copies the database from within one read transaction, so writes continue
+meanwhile. That interface would pass damaged pages on, so SQLite checks the copy. Its chunks are
+served during the check, but its name is told only afterwards, and no node installs a copy before it
+has heard the name. The file is then unlinked and kept open, so that it cannot outlive this process.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class Copies(Part):
     async def read(self, call: GetChunk, caller: object) -> CopyPart:
         """Return a chunk of the copy."""
         self._on_request()
-        if self._copy is None or self._copy.head.name != call.name:
+        if self._copy is None or self._copy.head.digest != call.name:
             raise Declined("it has another copy by now")
         # The copy may be replaced while the thread reads, so that gets a descriptor of its own.
         data = await offload(_read_and_close, os.dup(self._copy.descriptor), call.offset)
@@ -124,7 +125,13 @@ class Copies(Part):
             head.meta = meta
             head.history.CopyFrom(self._context.history)
             self._replace(_OpenCopy(os.open(self._path, os.O_RDONLY), index, head))
+            if finding := await offload(check_file, self._path):
+                report_damage(self._context.folder)
+                raise OSError(f"its database is damaged: {finding}")
+            head.name = head.digest
         except Exception as error:
+            if self._copy is not None and not self._copy.head.name:
+                self._replace(None)
             if may_be_damage(error):
                 report_damage(self._context.folder)
             logger.warning("A copy of %s for another node failed: %s", database, error)
@@ -165,11 +172,7 @@ class Copies(Part):
 
         with closing(source):
             copy_database(source, self._path, progress=go_on)
-        if finding := check_file(self._path):
-            report_damage(self._context.folder)
-            raise OSError(f"its database is damaged: {finding}")
-        size, digest = self._path.stat().st_size, digest_of(self._path, go_on)
-        return CopyPart(name=os.urandom(16), size=size, digest=digest)
+        return CopyPart(size=self._path.stat().st_size, digest=digest_of(self._path, go_on))
 
 
 def _read_and_close(descriptor: int, offset: int) -> bytes:

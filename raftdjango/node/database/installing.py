@@ -1,23 +1,27 @@
 """Downloads another node's copy of the database, and puts it in the place of this node's.
 
-The copy goes into the database file in one transaction, because workers may have that file open. A
-damaged file is moved away first, and a new one takes the copy.
+If no process has the database open, the copy takes its name. Otherwise it goes into that file in
+one transaction. A damaged file is moved away first.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import sqlite3
 import time
+from collections import deque
 from contextlib import closing
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_database, remove_database
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.damage_report import drop_damage_report
-from raftdjango.files.space import shortage
-from raftdjango.files.transfer import IncomingFile
+from raftdjango.files.durable import sync_file, sync_folder
+from raftdjango.files.modes import pass_on_rights
+from raftdjango.files.space import shortage, to_replace
+from raftdjango.files.transfer import WINDOW, IncomingFile
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.damage import file_identities
 from raftdjango.node.link.calls import GetChunk, GetCopy
@@ -46,33 +50,77 @@ def copy_path(context: Context) -> Path:
     return context.folder / "copy.taken"
 
 
-async def await_copy(context: Context, node: Callee, index_min: int) -> CopyPart:
-    """Have a node make a copy as of `index_min` or later, and return its description."""
-    await offload(remove_database, copy_path(context))  # A broken download may take up room.
-    pauses = back_off(*ASK_AGAIN_S)
-    while not (head := await node.call(GetCopy(index_min))).name:
-        await asyncio.sleep(next(pauses))
-    return head
+class Download:
+    """Fetches a copy, and goes on where it was if it is offered the same one again."""
 
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._file: IncomingFile | None = None
 
-def lack_of_room(context: Context, head: CopyPart) -> str:
-    """Say if the copy does not fit twice: as a file, and on its way into the database."""
-    why = shortage(context.folders, 2 * head.size, 1)
-    return why and f"copy of {head.size >> 20} MiB has to wait for room: {why}"
+    async def ask(self, node: Callee, index_min: int) -> CopyPart:
+        """Have a node make a copy as of `index_min` or later, and return its description."""
+        pauses = back_off(*ASK_AGAIN_S)
+        while not (head := await node.call(GetCopy(index_min))).digest:
+            self._context.copied_bytes = 0, 0
+            await asyncio.sleep(next(pauses))
+        if self._file is None or self._file.digest != head.digest:
+            await self._drop()
+        return head
 
+    def lack_of_room(self, head: CopyPart) -> str:
+        """Say if the copy does not fit: as a file, and on its way into the database."""
+        context, database = self._context, self._context.database.resolve()
+        # A file that nobody uses need not grow, unless it is on a disk without the copy.
+        is_in_use = not context.damage and _is_open(database)
+        needed = head.size + (to_replace(database, head.size) if is_in_use else head.size)
+        why = shortage(context.folders, needed - (self._file.received if self._file else 0), 1)
+        return why and f"copy of {head.size >> 20} MiB has to wait for room: {why}"
 
-async def download(context: Context, node: Callee, head: CopyPart) -> None:
-    """Fetch the copy that a node has described, or raise `OSError`."""
-    file, logged_at = IncomingFile(copy_path(context), head.size, head.digest), time.monotonic()
-    while not file.is_complete:
-        if not (data := (await node.call(GetChunk(head.name, file.received))).data):
-            raise CallFailed("malformed", "it ends too early")
-        await offload(file.add, data)
-        if time.monotonic() - logged_at > PROGRESS_S:
-            logged_at = time.monotonic()
-            logger.info(
-                "%d of %d MiB of the database are here", file.received >> 20, head.size >> 20
-            )
+    async def take(self, node: Callee, head: CopyPart) -> None:
+        """Fetch a copy, and wait until the node has checked it. Or raise `OSError`."""
+        try:
+            if self._file is None:
+                self._file = IncomingFile(copy_path(self._context), head.size, head.digest)
+            await self._take_chunks(node, head.name or head.digest, self._file)
+        except OSError as error:
+            if not isinstance(error, CallFailed):  # The file is damaged, or has filled the disk.
+                await self._drop()
+            raise
+        pauses, digest = back_off(*ASK_AGAIN_S), head.digest
+        while not head.name:
+            if (head := await node.call(GetCopy(0))).digest != digest:
+                raise CallFailed("declined", "it has another copy by now")
+            await asyncio.sleep(0 if head.name else next(pauses))
+        self._file = None
+
+    async def _take_chunks(self, node: Callee, name: bytes, file: IncomingFile) -> None:
+        context, logged_at = self._context, time.monotonic()
+        coming: deque[asyncio.Task[CopyPart]] = deque()
+        chunk_bytes = file.size  # The first chunk shows how large the other node makes them.
+        try:
+            while not file.is_complete:
+                offsets = range(file.received, file.size, chunk_bytes)[len(coming) : WINDOW]
+                coming += [asyncio.create_task(node.call(GetChunk(name, at))) for at in offsets]
+                if not (data := (await coming.popleft()).data):
+                    raise CallFailed("malformed", "it ends too early")
+                chunk_bytes = min(chunk_bytes, len(data))
+                await offload(file.add, data)
+                context.copied_bytes = file.received, file.size
+                if time.monotonic() - logged_at > PROGRESS_S:
+                    here = (
+                        f"{file.received >> 20} of {file.size >> 20} MiB of the database are here"
+                    )
+                    logged_at, context.waits_for = time.monotonic(), f" ({here})"
+                    logger.info("%s", here)
+        finally:
+            context.waits_for = ""
+            for task in coming:
+                task.cancel()
+            await asyncio.gather(*coming, return_exceptions=True)
+
+    async def _drop(self) -> None:
+        self._file = None
+        await offload(remove_database, copy_path(self._context))
 
 
 def install(context: Context) -> Path | None:
@@ -82,12 +130,14 @@ def install(context: Context) -> Path | None:
     again after any error.
     """
     database, kept = context.database.resolve(), None
-    # A file that is only empty stays, since workers that started with the node have it open.
+    # A file that is only empty stays: nothing shows whether workers have it open.
+    is_empty = database.exists() and is_lost(database)
     has_leftovers = is_lost(database) and any([*file_identities(database).values()][1:])
     if is_set_aside := bool(context.damage) or has_leftovers:
         kept, context.damage = set_database_aside(database), ""
     try:
-        _copy_in(context)
+        if (is_empty and not is_set_aside) or not _move_in(copy_path(context), database):
+            _copy_in(context)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if is_set_aside or not may_be_damage(error):
             raise
@@ -95,6 +145,33 @@ def install(context: Context) -> Path | None:
         _copy_in(context)
     drop_damage_report(context.folder)
     return kept
+
+
+def _is_open(database: Path) -> bool:
+    """Return whether a connection may use the file. The last one deletes SQLite's `-wal`."""
+    return database.with_name(f"{database.name}-wal").exists()
+
+
+def _move_in(copy: Path, database: Path) -> bool:
+    """Give the copy the name and the rights of a database, or return False if that is in use."""
+    # Both are in WAL mode then, and neither is empty. A worker that connects just now may get the
+    # old file, and leaves it as it leaves a damaged one: see `DatabaseFile`.
+    for path in (copy, database):
+        open_database(path).close()
+    pass_on_rights(database, copy)
+    new, old = copy.stat(), database.stat()
+    if (new.st_uid, new.st_gid) != (old.st_uid, old.st_gid):
+        return False
+    sync_file(copy)
+    try:
+        shutil.copystat(database, copy)  # This brings access control lists along.
+        if _is_open(database) or _is_open(copy):
+            return False
+        copy.replace(database)
+    except OSError:  # They are on two file systems, or on two mounts of one.
+        return False
+    sync_folder(database.parent)
+    return True
 
 
 def _copy_in(context: Context) -> None:

@@ -7,18 +7,20 @@ that comes after that time has expired on every node.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
 from raftdjango.files.durable import sync_folder
-from raftdjango.files.space import shortage
+from raftdjango.files.space import shortage, to_replace
 from raftdjango.files.transfer import IncomingFile
 from raftdjango.node.context import Part
 from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES
 from raftdjango.node.link.calls import Declined, Upload
-from raftdjango.node.tasks import every, offload
+from raftdjango.node.tasks import next_tick, offload
 from raftdjango.wire.peer_pb2 import CopyPart
 
 if TYPE_CHECKING:
@@ -60,6 +62,10 @@ class UploadedFiles:
         """Return the path of the complete file with this digest, or None."""
         return next(self._folder.glob(f"{digest.hex()}.*.sqlite3"), None)
 
+    def is_in_use(self) -> bool:
+        """Return whether there is anything that `sweep` may have to remove."""
+        return self._incoming is not None or any(self._folder.glob("*.sqlite3"))
+
     def sweep(self, time_ms: int) -> None:
         """Remove expired files and an idle upload. `time_ms` is that of the last applied entry."""
         for path in self._folder.glob("*.sqlite3"):
@@ -83,8 +89,8 @@ class UploadedFiles:
             path, self._sender = self._folder / f"{upload.digest.hex()}.part", upload.name
             file = self._incoming = IncomingFile(path, upload.size, upload.digest)
         self._heard_at = time.monotonic()
-        if upload.data and upload.offset == file.received:
-            file.add(upload.data)
+        if upload.data:
+            file.put(upload.offset, upload.data)
             if file.is_complete:
                 keep(file.path, file.digest, upload.until_ms)
                 self._incoming = None
@@ -110,19 +116,23 @@ class Uploads(Part):
         return CopyPart(offset=await offload(self._files.receive, upload))
 
     async def run(self) -> None:
-        await every(1.0, lambda: self._files.sweep(self._applier.state.time_ms))
+        while True:
+            await asyncio.sleep(next_tick(loop := asyncio.get_running_loop(), 1.0) - loop.time())
+            if self._files.is_in_use():  # Deleting gigabytes would hold up the heartbeats.
+                with suppress(OSError):
+                    await offload(self._files.sweep, self._applier.state.time_ms)
 
     async def close(self) -> None:
-        self._files.close()
+        await offload(self._files.close)
 
 
-def space_problem(folder: Path, database: Path, size: int) -> str:
+def space_problem(folder: Path, database: Path, size: int, stored: int | None = None) -> str:
     """Return a message if there is too little space to restore a file of this size, else "".
 
-    The file needs its size three times: as an upload, in SQLite's write-ahead log and in the
-    database. The Raft log needs space as well.
+    First `stored` more bytes go into `folder`, by default the file. The log needs space as well.
     """
-    return shortage([folder, database.resolve().parent], 3 * size + LOG_KEPT_BYTES, 1)
+    needed = (size if stored is None else stored) + to_replace(database, size) + LOG_KEPT_BYTES
+    return shortage([folder, database.resolve().parent], needed, 1)
 
 
 def keep(path: Path, digest: bytes, until_ms: int) -> None:

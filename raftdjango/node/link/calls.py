@@ -165,7 +165,8 @@ class GetChunk(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
 class GetCopy(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
     """Asks for `name`, `size`, `digest` and `meta` of a copy that includes an entry.
 
-    An answer without a name means "ask again": the node is making the copy.
+    An answer without a name means "ask again": the node is making the copy, or checks it. During
+    the check the answer has the rest, and the `digest` serves as the name for `GetChunk`.
     """
 
     index_min: int

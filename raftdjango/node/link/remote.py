@@ -107,12 +107,14 @@ class Caller:
 
 
 class Remote:
-    """Another node, with a connection for one call at a time. Use it in a `with` statement."""
+    """Another node, with a connection for each call in progress. Use it in a `with` statement."""
 
     def __init__(self, peer: Peer, caller: Caller, timeout_s: float) -> None:
         self._peer = peer
         self._caller = caller
-        self._client = PostClient(timeout_s, peer, caller.signer)
+        self._timeout_s = timeout_s
+        self._idle: list[PostClient] = []
+        self._clients: list[PostClient] = []
         self._is_closed = False
         self.identity: PeerIdentity | None = None
         """The node's identity, once it has answered."""
@@ -122,7 +124,8 @@ class Remote:
 
     def __exit__(self, *error: object) -> None:
         self._is_closed = True
-        self._client.stop()
+        for client in self._clients:
+            client.stop()
 
     async def call(self, call: Call[Answer]) -> Answer:
         """Return the node's answer, or raise `CallFailed`."""
@@ -130,12 +133,25 @@ class Remote:
 
     def ask(self, call: Call[Answer]) -> Answer:
         """Do what `call` does, for a command, which may block."""
+        try:
+            client = self._idle.pop()
+        except IndexError:
+            self._clients.append(
+                client := PostClient(self._timeout_s, self._peer, self._caller.signer)
+            )
+        try:
+            return self._ask(client, call)
+        finally:
+            self._idle.append(client)
+
+    def _ask(self, client: PostClient, call: Call[Answer]) -> Answer:
         peer, request = self._peer, call.encode().SerializeToString()
         failures: list[CallFailed] = []
         give_up_at = time.monotonic() + RETRY_S
         while not self._is_closed:
+            url = peer.url  # Another call may move on to the next address meanwhile.
             try:
-                reply = self._client.post(request, self._caller.identity, f"/{call.route}")
+                reply = client.post(request, self._caller.identity, f"/{call.route}")
             except SignatureRefused as refusal:
                 raise CallFailed(refusal.code, refusal.detail) from refusal
             except CallFailed as failure:
@@ -147,7 +163,7 @@ class Remote:
             else:
                 self.identity = reply.sender
                 return read_answer(call, reply.batch)
-            peer.try_next_address(peer.url)
+            peer.try_next_address(url)
             if len(failures) >= FIRST_ATTEMPTS:
                 if self.identity is None or time.monotonic() > give_up_at:
                     break

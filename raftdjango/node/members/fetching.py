@@ -25,7 +25,7 @@ from raftdjango.files.space import is_full
 from raftdjango.files.transfer import DamagedOnItsWay
 from raftdjango.node.compat import says_first_member
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
-from raftdjango.node.database.installing import await_copy, copy_path, download, lack_of_room
+from raftdjango.node.database.installing import Download, copy_path
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.calls import NEED_NOT_JOIN, JoinCluster
 from raftdjango.node.link.client import CallFailed
@@ -78,6 +78,7 @@ class Fetcher:
         self._urls.pop(context.machine, None)
         self.history = b""
         """The encoded terms of the entries in the copy that was fetched last."""
+        self._download = Download(context)
         self._refusals: dict[str, str] = {}
         self._logged: dict[tuple[str, str], str] = {}
 
@@ -138,6 +139,7 @@ class Fetcher:
             names.setdefault(refusal.rstrip("."), []).append(each)
         refusals = "; ".join(f"{', '.join(each)}: {refusal}" for refusal, each in names.items())
         self._context.waits_for = f", and waits ({refusals})"
+        self._context.copied_bytes = None
 
     def _on_consent(self) -> None:
         self._refusals, self._context.waits_for = {}, ""
@@ -169,7 +171,7 @@ class Fetcher:
     async def _fetch(self, index_min: int, name: str, member: Remote) -> SnapshotMeta:
         context, cluster_id = self._context, self.identity.cluster_id
         try:
-            head = await await_copy(context, member, index_min)
+            head = await self._download.ask(member, index_min)
         except CallFailed as refusal:
             # Only a member of this cluster that has applied so much knows that this node is none.
             is_informed = refusal.sender is not None and refusal.sender.cluster == cluster_id
@@ -178,12 +180,15 @@ class Fetcher:
             raise
         if member.identity is None or member.identity.cluster != cluster_id:
             raise CallFailed("wrong_cluster", "it belongs to another cluster")
-        if why := lack_of_room(context, head):
+        if why := self._download.lack_of_room(head):
+            context.copied_bytes = None
             logger.warning("A %s", why)
-            await until(lambda: not lack_of_room(context, head), pause_s=ASK_AGAIN_S)
+            await until(lambda: not self._download.lack_of_room(head), pause_s=ASK_AGAIN_S)
         self._on_consent()
         meta, began = decode_snapshot_meta(head.meta), time.monotonic()
-        await download(context, member, head)
+        # If the transfer breaks off, only this member can go on with it.
+        self._urls = {name: self._urls[name]} | self._urls
+        await self._download.take(member, head)
         self.history = head.history.SerializeToString()
         logger.info(
             "Took a copy of the database from %s, as of index %d: %d MiB in %.1f s",

@@ -13,7 +13,7 @@ from raftdjango.files.transfer import DamagedOnItsWay
 from raftdjango.node.compat import GONE_BACK, RECOVERED
 from raftdjango.node.context import Part
 from raftdjango.node.database.divergence_marker import read_marker
-from raftdjango.node.database.installing import await_copy, download, lack_of_room
+from raftdjango.node.database.installing import Download
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
@@ -208,12 +208,13 @@ class Follower(Part):
         why = state.need.why if state.need else ""
         logger.info("Group %s: %s. Copying that of %s.", state.name, why, link.url)
         state.fault, state.failures = "", {}
+        download = Download(state)
         while True:
-            head = await await_copy(state, link, self._admitted.result())
-            if why := lack_of_room(state, head):
+            head = await download.ask(link, self._admitted.result())
+            if why := download.lack_of_room(head):
                 raise OSError(f"a {why}")
             with suppress(CallFailed):  # The source has made a newer copy for another replica.
-                await download(state, link, head)
+                await download.take(link, head)
                 return
 
     async def _apply_spool(self) -> None:

@@ -75,5 +75,6 @@ class Readiness(Part):
             "applied_index": context.applied_index,
             "ready": not reason,
             "not_ready_reason": reason,
+            "copied_bytes": context.copied_bytes,
             "may_serve_reads": may_serve_reads(context),
         }

@@ -140,6 +140,7 @@ class Resync(Operation):
             node or get_settings().node_id,
             timeout_s=self.options.timeout,
             copy_timeout_s=RESYNC_TIMEOUT_S,
+            progress=self.dialog.step("Copying"),
         )
         self.report(index=index)
         self.dialog.say(
@@ -232,6 +233,7 @@ class Recover(Operation):
     def run(self) -> None:
         say = self.dialog.say
         with node_stopped():
+            self.dialog.begin("Checking the databases")
             surviving = [read_surviving_state(alias) for alias in self.aliases]
             check_others_are_down(surviving)
             for each in surviving:
@@ -247,6 +249,7 @@ class Recover(Operation):
                 "several with the one of the last entry."
             )
             self.dialog.confirm("Go on with this machine alone?")
+            self.dialog.begin("Recovering")
             old_logs = [recover(each) for each in surviving]
             for alias in self.aliases:
                 note(

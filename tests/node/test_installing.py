@@ -1,0 +1,108 @@
+"""A downloaded copy takes the database's name if nobody has that open, and else goes into it."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from raftdjango.applier import open_database
+from raftdjango.node.database.installing import Download, copy_path, install
+from raftdjango.node.database.uploads import space_problem
+from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.wire.peer_pb2 import CopyPart
+
+
+def make(path: Path, text: str) -> None:
+    with closing(open_database(path)) as connection:
+        connection.execute(f"CREATE TABLE t AS SELECT '{text}' AS text")
+
+
+def read(connection: sqlite3.Connection) -> str:
+    return connection.execute("SELECT text FROM t").fetchall()[0][0]
+
+
+@pytest.fixture
+def context(tmp_path):
+    context = SimpleNamespace(
+        folder=tmp_path,
+        folders=[tmp_path],
+        database=tmp_path / "db",
+        damage="",
+        settings=SimpleNamespace(lock_yield_ms=0),
+    )
+    make(context.database, "old")
+    make(copy_path(context), "new")
+    return context
+
+
+def is_moved_in(context) -> bool:
+    inode = copy_path(context).stat().st_ino
+    install(context)
+    with closing(sqlite3.connect(context.database)) as connection:
+        assert read(connection) == "new"
+        assert connection.execute("PRAGMA journal_mode").fetchall() == [("wal",)]
+    return context.database.stat().st_ino == inode
+
+
+@pytest.mark.parametrize("damage", ["", "its database is damaged"])
+def test_it_gets_the_name_and_the_mode_of_a_file_that_nobody_uses(context, damage):
+    context.damage = damage
+    context.database.chmod(0o660)
+    assert is_moved_in(context)
+    assert context.database.stat().st_mode & 0o777 == 0o660
+
+
+def test_it_gets_the_name_of_a_missing_file_and_stays_private(context):
+    context.database.unlink()
+    assert is_moved_in(context)
+    assert context.database.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_link_stays_a_link(context):
+    context.database.symlink_to(context.database.rename(context.folder / "real"))
+    assert is_moved_in(context)
+    assert context.database.is_symlink()
+
+
+def test_it_goes_into_a_file_that_a_worker_has_open(context):
+    with closing(sqlite3.connect(context.database)) as worker:
+        assert read(worker) == "old"
+        assert not is_moved_in(context)
+        assert read(worker) == "new"
+
+
+def test_it_goes_into_an_empty_file_since_a_worker_of_that_leaves_no_trace(context):
+    context.database.write_bytes(b"")
+    with closing(sqlite3.connect(context.database)) as worker:
+        assert not is_moved_in(context)
+        assert read(worker) == "new"
+
+
+def test_it_goes_into_a_file_on_another_file_system(context):
+    with mock.patch.object(Path, "replace", side_effect=OSError(errno.EXDEV, "Cross-device link")):
+        assert not is_moved_in(context)
+
+
+def test_the_free_space_that_is_asked_for_is_that_of_the_manual(context, monkeypatch):
+    def assert_needs(size: int, problem) -> None:
+        for free in (size - 1, size):
+            disk = SimpleNamespace(free=free, total=1 << 40)
+            monkeypatch.setattr(shutil, "disk_usage", lambda _, disk=disk: disk)
+            assert bool(problem()) == (free < size)
+
+    present, download = context.database.stat().st_size, Download(context)
+    size = present + 1000
+    assert_needs(2 * size, lambda: download.lack_of_room(CopyPart(size=size)))
+    with closing(open_database(context.database)):
+        assert_needs(2 * size + 1000, lambda: download.lack_of_room(CopyPart(size=size)))
+    assert_needs(
+        2 * size + 1000 + LOG_KEPT_BYTES,
+        lambda: space_problem(context.folder, context.database, size),
+    )

@@ -29,7 +29,7 @@ from benchmarks.workloads import WORKLOADS
 from tests.harness import Cluster
 from tests.waiting import wait_until
 
-ROW_BYTES = 199
+ROW_BYTES = 207
 """What a row takes in the file, with its entry in the index."""
 WRITE_EVERY_S = 0.02
 SAMPLE_EVERY_S = 0.1

@@ -1,4 +1,4 @@
-"""A downloaded copy takes the database's name if nobody has that open, and else goes into it."""
+"""A downloaded copy takes the database's name if that is unused, and else goes into it."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ def context(tmp_path):
         folders=[tmp_path],
         database=tmp_path / "db",
         damage="",
+        applied_index=0,
         settings=SimpleNamespace(lock_yield_ms=0),
     )
     make(context.database, "old")
@@ -76,6 +77,18 @@ def test_it_goes_into_a_file_that_a_worker_has_open(context):
         assert read(worker) == "old"
         assert not is_moved_in(context)
         assert read(worker) == "new"
+
+
+def test_a_worker_that_connects_just_then_cannot_read_the_former_file(context):
+    with closing(sqlite3.connect(context.database)) as worker:
+        assert is_moved_in(context)
+        with pytest.raises(sqlite3.DatabaseError, match="not a database"):
+            read(worker)
+
+
+def test_it_goes_into_a_file_that_has_data_of_the_cluster(context):
+    context.applied_index = 1
+    assert not is_moved_in(context)
 
 
 def test_it_goes_into_an_empty_file_since_a_worker_of_that_leaves_no_trace(context):

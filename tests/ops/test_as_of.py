@@ -348,7 +348,7 @@ def test_the_rehearsal_goes_on_after_a_database_that_fails_and_names_each() -> N
 @pytest.mark.usefixtures("on_a_node")
 def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkeypatch) -> None:
     (folder := tmp_path / "raft" / "default").mkdir(parents=True)
-    disk = SimpleNamespace(free=3_000_000 + LOG_KEPT_BYTES, total=1 << 40)
+    disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     with pytest.raises(CommandRefused, match="no room for a backup"):
         undo.keep_way_back("default", 1_000_000, lambda *_: None)

@@ -1,7 +1,7 @@
 """Downloads another node's copy of the database, and puts it in the place of this node's.
 
-If no process has the database open, the copy takes its name. Otherwise it goes into that file in
-one transaction. A damaged file is moved away first.
+A damaged file is moved away first. If the file has no data then, and no process has it open, the
+copy takes its name. Otherwise the copy goes into it in one transaction.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import shutil
 import sqlite3
 import time
 from collections import deque
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_database, remove_database
@@ -70,9 +70,9 @@ class Download:
     def lack_of_room(self, head: CopyPart) -> str:
         """Say if the copy does not fit: as a file, and on its way into the database."""
         context, database = self._context, self._context.database.resolve()
-        # A file that nobody uses need not grow, unless it is on a disk without the copy.
-        is_in_use = not context.damage and _is_open(database)
-        needed = head.size + (to_replace(database, head.size) if is_in_use else head.size)
+        # A file that is replaced need not grow, unless it is on a disk without the copy.
+        stays = not context.damage and (context.applied_index or _is_open(database))
+        needed = head.size + (to_replace(database, head.size) if stays else head.size)
         why = shortage(context.folders, needed - (self._file.received if self._file else 0), 1)
         return why and f"copy of {head.size >> 20} MiB has to wait for room: {why}"
 
@@ -130,13 +130,13 @@ def install(context: Context) -> Path | None:
     again after any error.
     """
     database, kept = context.database.resolve(), None
-    # A file that is only empty stays: nothing shows whether workers have it open.
-    is_empty = database.exists() and is_lost(database)
+    # A file that is only empty stays too: nothing shows whether workers have it open.
+    stays = context.applied_index or (database.exists() and is_lost(database))
     has_leftovers = is_lost(database) and any([*file_identities(database).values()][1:])
     if is_set_aside := bool(context.damage) or has_leftovers:
         kept, context.damage = set_database_aside(database), ""
     try:
-        if (is_empty and not is_set_aside) or not _move_in(copy_path(context), database):
+        if (stays and not is_set_aside) or not _move_in(copy_path(context), database):
             _copy_in(context)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if is_set_aside or not may_be_damage(error):
@@ -154,10 +154,10 @@ def _is_open(database: Path) -> bool:
 
 def _move_in(copy: Path, database: Path) -> bool:
     """Give the copy the name and the rights of a database, or return False if that is in use."""
-    # Both are in WAL mode then, and neither is empty. A worker that connects just now may get the
-    # old file, and leaves it as it leaves a damaged one: see `DatabaseFile`.
+    if is_lost(copy):
+        return False
     for path in (copy, database):
-        open_database(path).close()
+        open_database(path).close()  # Both are in WAL mode then, and neither is empty.
     pass_on_rights(database, copy)
     new, old = copy.stat(), database.stat()
     if (new.st_uid, new.st_gid) != (old.st_uid, old.st_gid):
@@ -167,7 +167,12 @@ def _move_in(copy: Path, database: Path) -> bool:
         shutil.copystat(database, copy)  # This brings access control lists along.
         if _is_open(database) or _is_open(copy):
             return False
-        copy.replace(database)
+        with database.open("r+b", buffering=0) as former:
+            copy.replace(database)
+            # A worker that connects just now must not read this file with the new one's `-wal`.
+            with suppress(OSError):
+                former.write(bytes(512))
+                former.truncate()
     except OSError:  # They are on two file systems, or on two mounts of one.
         return False
     sync_folder(database.parent)

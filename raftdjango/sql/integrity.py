@@ -52,6 +52,8 @@ def find_damage(connection: sqlite3.Connection) -> str:
     """
     try:
         connection.execute("PRAGMA ignore_check_constraints = ON")
+        # Each row is looked up in each index. With SQLite's 2 MB of cache that takes twice as long.
+        connection.execute("PRAGMA cache_size = -65536")
         for finding in _findings(connection):
             if finding.startswith(_OF_PAGES):
                 return finding.splitlines()[1]

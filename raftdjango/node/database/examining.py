@@ -35,8 +35,6 @@ CHILD_FROM_BYTES = 16 << 20
 """A smaller database is read in about the time that the child needs for its imports."""
 CHILD_START_S = 1.0
 """How long the applier waits at most for the child's snapshot. It takes some 30 ms."""
-CHILD_CACHE_KIB = 64 << 10
-"""The check looks up every row in each index. This cache saves a quarter of its time."""
 _CHILD = """
 import os, sqlite3, sys
 connection = sqlite3.connect(sys.argv[1], uri=True, isolation_level=None)
@@ -198,7 +196,6 @@ def examine_for_parent(connection: sqlite3.Connection) -> None:
 
     lower_priority()
     register_functions(connection)
-    connection.execute(f"PRAGMA cache_size = -{CHILD_CACHE_KIB}")
     try:
         digests = examine(connection, lambda done, total: tell(done=done, total=total))
     except (OSError, sqlite3.Error) as error:

@@ -361,7 +361,7 @@ class PostClient:
             headers = {name.lower(): value for name, value in response.headers.items()}
             with response:
                 content = b""
-                for part in response.iter_content(64 * 1024):
+                for part in response.iter_content(ANSWER_BYTES_MAX // 4):
                     content += part
                     if len(content) > ANSWER_BYTES_MAX:
                         raise ConnectionError("the answer is too long")

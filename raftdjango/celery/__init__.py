@@ -1,4 +1,4 @@
-"""Celery on a replicated database: a scheduler that runs on every machine, and an outbox for tasks.
+"""Celery on a replicated database: a broker, a scheduler that runs on every machine, and an outbox.
 
 This app needs Celery. No other part of `raftdjango` imports it.
 """
@@ -7,12 +7,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.celery import broker
+
 if TYPE_CHECKING:
     from raftdjango.celery.changes import on_change
     from raftdjango.celery.outbox import send
     from raftdjango.celery.scheduler import Scheduler
 
 __all__ = ["Scheduler", "on_change", "send"]
+
+broker.register()
 
 
 def __getattr__(name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Configures the Django app that has the outbox, the scheduler and the maintenance tasks."""
+"""Configures the Django app that has the broker, the outbox, the scheduler and the nightly tasks."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ class CeleryConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the check of the broker, and the receivers of signals."""
+        import raftdjango.celery.broker.worker
         import raftdjango.celery.checks
         import raftdjango.celery.shards
         import raftdjango.celery.wait_for_sender  # noqa: F401

@@ -1,4 +1,4 @@
-"""A system check for brokers that lose tasks, and so suit only development."""
+"""A system check of the broker: its database, and whether it loses tasks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from celery import current_app
 from django.conf import settings
 from django.core.checks import CheckMessage, register
 
-from raftdjango.checks.messages import warning
+from raftdjango.celery.broker import broker_alias, not_replicated
+from raftdjango.checks.messages import error, warning
+from raftdjango.conf import replicated_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,7 +25,9 @@ LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
 def check_broker(
     app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:
-    """Warn of a broker that loses running tasks, unless `DEBUG` is on (W081)."""
+    """Refuse a wrong database (E082). Unless `DEBUG` is on, warn of a lossy broker (W081)."""
+    if (alias := broker_alias()) is not None:
+        return [] if alias in replicated_aliases() else [error("E082", *not_replicated(alias))]
     if settings.DEBUG:
         return []
     transport = current_app.connection_for_write().transport_cls
@@ -34,6 +38,7 @@ def check_broker(
             "W081",
             f"Celery's broker is {transport!r}, which loses the tasks that run when a worker is "
             "killed.",
-            "Use RabbitMQ or Redis, and task_acks_late = True for tasks that may run twice.",
+            'Set CELERY_BROKER_URL = "raftdjango://", and CELERY_TASK_ACKS_LATE = True for tasks '
+            "that may run twice.",
         )
     ]

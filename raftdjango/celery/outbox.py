@@ -5,7 +5,8 @@ sending the task and deleting the row, or if the connection breaks before the br
 the task. Both messages then have the same task id.
 
 The tasks of `changes.py` take the same way to the broker. Each shard has an outbox too, for the
-tasks of its transactions.
+tasks of its transactions. Where the outbox's own database is the broker, a task goes to its queue
+in one transaction, and so exactly once.
 """
 
 from __future__ import annotations
@@ -23,21 +24,23 @@ from amqp.exceptions import MessageNacked  # type: ignore[import-untyped]
 from celery import current_app
 from celery.canvas import Signature
 from celery.signals import after_task_publish
-from django.db import router
+from django.db import router, transaction
 from kombu.exceptions import OperationalError, SerializationError, SerializerNotInstalled
 from kombu.utils.json import dumps, loads
 
+from raftdjango.celery.broker import broker_alias
 from raftdjango.celery.changes import ChangeQueue, ChangeTask
 from raftdjango.celery.models import Message
 from raftdjango.celery.on_commit import after_commits, open_transactions
 from raftdjango.conf import is_shard
 from raftdjango.events.sources import local_database
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.shards import current
 from raftdjango.shards.databases import all_shards
 from raftdjango.sql.schema import has_table
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
     from celery import Celery
     from celery.result import AsyncResult
@@ -49,7 +52,7 @@ logger = logging.getLogger("raftdjango.celery")
 BATCH = 100
 SHARD_KEY = "raft_shard"
 """The key under which a stored signature names the shard in which its task runs."""
-OUTAGE_ERRORS = (OperationalError, OSError)
+OUTAGE_ERRORS = (OperationalError, OSError, ClusterUnavailable, CommitUncertain)
 """The broker is away. All tasks wait, and keep their order."""
 TASK_ERRORS = (TypeError, ValueError, LookupError, SerializationError, SerializerNotInstalled)
 """The task is at fault, as with wrong arguments or an unknown queue. Trying again would not help."""
@@ -64,12 +67,20 @@ def send(signature: Signature) -> AsyncResult:
     """
     message, result = build_message(signature)
     outbox = _shard_in_transaction() or router.db_for_write(Message)
-    save = partial(message.save, using=outbox)
+    save: Callable[[], object] = partial(message.save, using=outbox)
+    if outbox == broker_alias() and not current_app.conf.task_always_eager:
+        save = transaction.atomic(outbox)(partial(_apply, message, current_app))
     if (aliases := open_transactions()) and outbox not in aliases:
         after_commits(save, aliases)  # They have no outbox, and their rollback must send nothing.
     else:
         save()
     return result
+
+
+def _apply(message: Message, app: Celery) -> None:
+    serialized = loads(message.signature)  # type: ignore[no-untyped-call]
+    with current.inside(serialized.pop(SHARD_KEY, None)):
+        Signature.from_dict(serialized, app=app).apply_async()
 
 
 def _shard_in_transaction() -> str | None:
@@ -206,9 +217,7 @@ class Delivery:
 
         after_task_publish.connect(count_part)
         try:
-            serialized = loads(message.signature)  # type: ignore[no-untyped-call]
-            with current.inside(serialized.pop(SHARD_KEY, None)):
-                Signature.from_dict(serialized, app=self._app).apply_async()
+            self._hand_over(message)
         except Exception as error:
             if _is_outage(error):
                 raise
@@ -227,6 +236,14 @@ class Delivery:
         finally:
             after_task_publish.disconnect(count_part)
         self._done.append(message)
+
+    def _hand_over(self, message: Message) -> None:
+        if (alias := message._state.db) != broker_alias(self._app.conf.broker_write_url):
+            _apply(message, self._app)
+            return
+        with transaction.atomic(alias):
+            if Message.objects.using(alias).filter(pk=message.pk).delete()[0]:
+                _apply(message, self._app)
 
     def _check_broker(self) -> None:
         """Raise the broker's error if it refuses everything, as for a wrong password."""

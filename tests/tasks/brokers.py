@@ -27,6 +27,13 @@ class Broker(Server):
             return False
 
 
+class Itself:
+    """The cluster as its own broker."""
+
+    def __init__(self, alias: str = "", **settings: Any) -> None:
+        self.settings = {"CELERY_BROKER_URL": f"raftdjango://{alias}", **settings}
+
+
 class Redis(Broker):
     """A Redis that has every message on disk before it acknowledges it."""
 

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from tests.harness import Cluster, Process, Worker
-from tests.tasks.brokers import Broker
+from tests.tasks.brokers import Broker, Itself
 from tests.waiting import TIMEOUT_S, wait_until
 
 
 class Machines(Cluster):
     """A cluster whose machines can each run a Celery beat and a Celery worker."""
 
-    def __init__(self, folder: Path, broker: Broker, **options: Any) -> None:
+    def __init__(self, folder: Path, broker: Broker | Itself, **options: Any) -> None:
         self.notes_file = folder / "notes"
         self.broker = broker
         """The broker of the processes that start from now on."""
@@ -43,8 +43,8 @@ class Machines(Cluster):
                 kind,
                 "--loglevel",
                 "INFO",
-                *options,
                 *own,
+                *options,
             ]
             self.processes[kind, name] = self.spawn(name, command, log=f"{kind}.log")
 

@@ -1,0 +1,274 @@
+"""What a worker holds of the queues, and the transaction that keeps the table in step with it.
+
+One transaction writes all that has happened since the last: acknowledgements, tasks that are to
+begin, the lease, and the next messages to take. It ends by reading which rows are the holder's. So
+an uncertain commit, a lost lease and a restore need no code of their own: the next transaction
+finds what is true.
+
+A thread of its own does this, so that a lease is renewed whatever the worker's threads are doing.
+It never gives up, and so Celery never sees its broker fail.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections import defaultdict, deque
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Protocol
+
+from django.db import Error, connections, transaction
+
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.celery.broker import notices, queues
+from raftdjango.celery.broker.leases import Leases
+from raftdjango.events.poller import POLL_S
+from raftdjango.transaction import transaction_mode
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftdjango.celery.models import Notice
+
+logger = logging.getLogger("raftdjango.celery")
+
+QUICK_POLL_S = 0.001
+"""The pause after a transaction, when a task may be about to end. It grows to `POLL_S`."""
+ERROR_PAUSE_S = 0.5
+NOTICES_MAX = 10_000
+"""While nothing can be written, older events and replies than this many are dropped."""
+
+_forking = threading.RLock()
+"""A child that is forked while another thread uses SQLite cannot open the database."""
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_forking.acquire, after_in_parent=_forking.release, after_in_child=_forking.release
+    )
+
+
+class End(Enum):
+    """What becomes of a message that its worker is done with."""
+
+    FINISHED = auto()
+    RETURNED = auto()
+    REJECTED = auto()
+    DIED = auto()
+
+
+@dataclass(eq=False)
+class Held:
+    """A message that was taken."""
+
+    key: queues.Key
+    queue: str
+    deaths: int
+    payload: str
+    state: int = queues.State.TAKEN
+    """What the row is to say."""
+    has_begun: bool = False
+    """Whether the row has said that the task runs, so that the pool may have it."""
+    is_lost: bool = False
+    """Whether the row is no longer this holder's."""
+    end: End | None = None
+    reason: str = ""
+    """The error that the task has ended with, if any."""
+    was_refused: bool = False
+    """Whether that error is Celery's `Reject`, which the task has raised itself."""
+
+
+class Starter(Protocol):
+    """What a holder needs of the `Gate`."""
+
+    def choose(self) -> None:
+        """Set the `state` of the messages whose tasks can begin now."""
+
+    def open(self) -> None:
+        """Run the tasks that have begun, as far as the table is concerned."""
+
+
+class Holder:
+    """Takes messages for one channel. `step` is for one thread, the rest for any."""
+
+    def __init__(
+        self, using: str, wake: Callable[[], None], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.using, self._wake, self._clock = using, wake, clock
+        self.name = f"{socket.gethostname()} (process {os.getpid()}, {os.urandom(4).hex()})"
+        self.queues: list[str] = []
+        self.limit = 0
+        """How many unacknowledged messages the channel wants. 0 is any number."""
+        self.gate: Starter | None = None
+        self.held: dict[queues.Key, Held] = {}
+        self.arrived: deque[Held] = deque()
+        """The messages that the channel has yet to deliver."""
+        self.notices: deque[Notice] = deque(maxlen=NOTICES_MAX)
+        self._leases = Leases(using, self.name, clock)
+        self._written_at, self._turn = -POLL_S, 0
+        self._is_unsure = self.is_closed = False
+        self._hurry = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="raftdjango-broker", daemon=True)
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    def hurry(self) -> None:
+        """Have the thread look at once for something to write."""
+        self._hurry.set()
+
+    def end(self, held: Held, end: End) -> None:
+        """Say what is to become of a message. The first word counts."""
+        held.end = held.end or end
+        self.hurry()
+
+    def cancel(self, queue: str) -> None:
+        """Stop taking from a queue. Its messages go back unless their tasks have begun."""
+        self.queues = [name for name in self.queues if name != queue]
+        self.hurry()
+
+    def close(self) -> None:
+        """Let the thread end when the last message has ended."""
+        self.queues, self.is_closed = [], True
+        self.hurry()
+
+    def join(self, timeout_s: float) -> bool:
+        """Wait for the thread to end, and return whether it has."""
+        self._thread.join(timeout_s)
+        return not self._thread.is_alive()
+
+    def owes(self) -> bool:
+        """Return whether an acknowledgement is still to be written."""
+        return any(held.end is End.FINISHED for held in self.messages())
+
+    def messages(self) -> list[Held]:
+        """Return the messages that are held."""
+        return list(self.held.copy().values())
+
+    def _run(self) -> None:
+        pause_s, has_warned = QUICK_POLL_S, False
+        while not self.is_closed or self.held or self.notices or self._is_unsure:
+            self._hurry.wait(pause_s)
+            self._hurry.clear()
+            try:
+                with _forking:
+                    has_written = self.step()
+            except Exception as error:
+                if not has_warned:
+                    logger.warning(
+                        "This worker cannot write to its broker, and waits until it can: %s",
+                        error,
+                        exc_info=not isinstance(error, Error),
+                    )
+                has_warned = True
+                with _forking:
+                    connections[self.using].close()
+                time.sleep(ERROR_PAUSE_S)
+                continue
+            if has_written and has_warned:
+                has_warned = False
+                logger.warning("This worker can write to its broker again.")
+            pause_s = QUICK_POLL_S if has_written else min(1.5 * pause_s, POLL_S)
+        with _forking:
+            connections[self.using].close()
+
+    def step(self) -> bool:
+        """Write what is due, and return whether anything was."""
+        if self.gate is not None:
+            self.gate.choose()
+        for held in self.messages():
+            if held.queue not in self.queues and held.state == queues.State.TAKEN:
+                held.end = held.end or End.RETURNED
+        if not self._is_due():
+            return False
+        self._is_unsure = True
+        with transaction_mode("IMMEDIATE", self.using), transaction.atomic(self.using):
+            replication_of(connections[self.using]).transaction.take_lock()
+            if self.gate is not None:
+                self.gate.choose()  # More tasks have ended during the wait for the lock.
+            ended = self._write_ends()
+            states, new = self._write_holdings(ended)
+            posted = list(self.notices.copy())[: notices.BATCH]
+            if posted:
+                notices.post(self.using, posted)
+        self._is_unsure, self._written_at = False, self._clock()
+        for _ in posted:
+            self.notices.popleft()
+        self._learn(ended, states, new)
+        self._wake()
+        return True
+
+    def _is_due(self) -> bool:
+        """Tasks begin at once. The rest waits a moment, to share a transaction with them."""
+        unbegun = [held for held in self.messages() if not held.has_begun and not held.end]
+        if self._is_unsure or any(held.state != queues.State.TAKEN for held in unbegun):
+            return True
+        if unbegun and self._clock() - self._written_at < POLL_S:
+            return False
+        return (
+            self._leases.need_writing(is_holding=any(not held.is_lost for held in self.messages()))
+            or bool(self.notices)
+            or any(held.end for held in self.messages())
+            or (self._room() > 0 and queues.has_work(self.using, self.queues))
+        )
+
+    def _room(self) -> int:
+        if not self.queues:
+            return 0
+        return self.limit - sum(not m.end for m in self.messages()) if self.limit else queues.BATCH
+
+    def _write_ends(self) -> list[Held]:
+        ended = [held for held in self.messages() if held.end]
+        keys = defaultdict(list)
+        for held in ended:
+            keys[held.end, "" if held.end is End.FINISHED else held.reason].append(held.key)
+        for (end, reason), each in keys.items():
+            if end is End.FINISHED:
+                queues.finish(self.using, each)
+                continue
+            rows = queues.own(self.using, self.name, each)
+            if end is End.RETURNED:
+                queues.give_back(rows)
+            elif end is End.DIED:
+                queues.bury(rows, reason or "It exceeded its time limit")
+            else:
+                why = reason or "It does not know the task, or cannot read the message"
+                queues.put_aside(rows, f"The worker {self.name} rejected it: {why}.")
+        return ended
+
+    def _write_holdings(self, ended: list[Held]) -> tuple[dict[queues.Key, int], list[Held]]:
+        """Begin and take messages. Return the states of the holder's rows, and the new messages."""
+        kept = {held.key: held for held in self.messages() if held not in ended}
+        for state in (queues.State.RUNNING, queues.State.STARTING):
+            if keys := [key for key, held in kept.items() if held.state == state]:
+                queues.begin(self.using, self.name, keys, state)
+        names, self._turn = self.queues, self._turn + 1
+        if names and (room := self._room()) > 0:
+            first = self._turn % len(names)
+            queues.take(self.using, self.name, names[first:] + names[:first], room)
+        mine = queues.held_by(self.using, self.name)
+        states = {(pk, tag): state for pk, tag, state in mine.values_list("pk", "tag", "state")}
+        new = []
+        if unknown := states.keys() - kept.keys():
+            rows = queues.own(self.using, self.name, unknown).order_by("-priority", "pk")
+            found = rows.values_list("pk", "tag", "queue", "deaths", "payload")
+            new = [Held((pk, tag), *rest) for pk, tag, *rest in found]
+        self._leases.write(is_holding=bool(states))
+        return states, new
+
+    def _learn(self, ended: list[Held], states: dict[queues.Key, int], new: list[Held]) -> None:
+        """Take note of what the committed transaction has found."""
+        for held in ended:
+            del self.held[held.key]
+        for held in self.messages():
+            held.is_lost = held.key not in states
+            if held.is_lost and not held.has_begun and not held.end:
+                held.end = End.RETURNED
+                del self.held[held.key]
+            elif states.get(held.key) == held.state != queues.State.TAKEN:
+                held.has_begun = True
+        self.held.update((held.key, held) for held in new)
+        self.arrived.extend(new)

@@ -1,0 +1,214 @@
+"""The broker's queues, as operations on the rows of `QueuedTask`.
+
+    SCHEDULED -> READY -> TAKEN -> RUNNING or STARTING -> deleted, READY again, or ASIDE
+
+An operation that a worker calls may be repeated, since the worker cannot always know whether its
+transaction was committed. None reads more of a queue than it changes.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from datetime import datetime
+from itertools import islice, zip_longest
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.conf import settings
+from django.db import connections
+from django.db.models import Count, F, Min
+from django.utils import timezone
+from kombu.utils.json import dumps
+
+from raftdjango.celery.models import QueuedTask
+from raftdjango.events.sources import local_database
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from django.db.models import QuerySet
+
+logger = logging.getLogger("raftdjango.celery")
+
+State = QueuedTask.State
+Key = tuple[int, str]
+"""The primary key and the tag of a message."""
+
+TABLE = QueuedTask._meta.db_table
+BATCH = 200
+"""The most messages that one transaction takes, or finds to be due."""
+DEATHS_MAX = 4
+"""A task is put aside when the process that ran it has died this often."""
+PRIORITY_MAX = 255
+HELD = (State.TAKEN, State.RUNNING, State.STARTING)
+
+
+class Summary(NamedTuple):
+    """The numbers of one queue."""
+
+    queue: str
+    depth: int
+    """The tasks that are due and have not begun, including those that workers have prefetched."""
+    oldest: datetime | None
+    """Since when the oldest of them is due."""
+    scheduled: int
+    running: int
+    aside: int
+
+
+def tasks(using: str) -> QuerySet[QueuedTask]:
+    """Return all messages but the results of `rpc://`."""
+    return _rows(using).filter(expires_ms=None)
+
+
+def summaries(using: str) -> list[Summary]:
+    """Return the numbers of each queue that has tasks. This reads all rows."""
+    now, found = timezone.now(), {}
+    groups = tasks(using).values_list("queue", "state").annotate(Count("pk"), Min("due_at"))
+    # Only workers turn scheduled tasks into ready ones, and none may be running.
+    overdue = groups.filter(state=State.SCHEDULED, due_at__lte=now)
+    rest = groups.exclude(state=State.SCHEDULED, due_at__lte=now)
+    for queue, state, count, since in [*((q, State.READY, n, t) for q, _, n, t in overdue), *rest]:
+        each = found.get(queue) or Summary(queue, 0, None, 0, 0, 0)
+        if state in (State.READY, State.TAKEN):
+            each = each._replace(depth=each.depth + count, oldest=min(each.oldest or since, since))
+        else:
+            name = {State.SCHEDULED: "scheduled", State.ASIDE: "aside"}.get(state, "running")
+            each = each._replace(**{name: getattr(each, name) + count})
+        found[queue] = each
+    return sorted(found.values())
+
+
+def send_again(rows: QuerySet[QueuedTask]) -> int:
+    """Return those of the tasks to their queues that were put aside, and count them."""
+    return rows.filter(state=State.ASIDE).update(state=State.READY, deaths=0, error="")
+
+
+def put(using: str, queue: str, message: dict[str, Any], *, expires_ms: int | None = None) -> None:
+    """Add one of kombu's messages to a queue."""
+    headers, now = message["headers"], timezone.now()
+    due_at = _eta(headers) or now
+    _rows(using).create(
+        queue=queue,
+        state=State.SCHEDULED if due_at > now else State.READY,
+        priority=max(0, min(int(message["properties"].get("priority") or 0), PRIORITY_MAX)),
+        task=headers.get("task") or "",
+        task_id=headers.get("id") or "",
+        due_at=max(due_at, now),
+        tag=os.urandom(8).hex(),
+        expires_ms=expires_ms,
+        payload=dumps(message),  # type: ignore[no-untyped-call]
+    )
+
+
+def _eta(headers: dict[str, Any]) -> datetime | None:
+    try:
+        eta = datetime.fromisoformat(headers["eta"]).astimezone()
+        return eta if settings.USE_TZ else timezone.make_naive(eta)
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return None  # Celery's worker reads the header too, and reports a wrong one.
+
+
+def waiting(using: str, queue: str) -> QuerySet[QueuedTask]:
+    """Return the messages of a queue that no worker has, and that are not put aside."""
+    return _rows(using).filter(state__in=(State.SCHEDULED, State.READY), queue=queue)
+
+
+def has_work(using: str, names: Sequence[str]) -> bool:
+    """Return whether `take` is worth a transaction. Idle workers ask this all the time."""
+    now = connections[using].ops.adapt_datetimefield_value(timezone.now())
+    sql = (
+        f"SELECT 1 FROM {TABLE} WHERE state = ? AND queue IN ({', '.join('?' * len(names))})"  # noqa: S608
+        f" UNION ALL SELECT 1 FROM {TABLE} WHERE state = ? AND due_at <= ? LIMIT 1"
+    )
+    with local_database(using) as database:
+        found = database.execute(sql, (State.READY.value, *names, State.SCHEDULED.value, now))
+        return bool(found.fetchall())
+
+
+# -- under the write lock ------------------------------------------------------------------------
+
+
+def take(using: str, holder: str, names: Sequence[str], count: int) -> None:
+    """Give a holder up to `count` messages, from each of these queues in turn."""
+    if keys := _next(using, names, min(count, BATCH)):
+        _rows(using).filter(pk__in=keys).update(state=State.TAKEN, holder=holder)
+
+
+def pop(using: str, queue: str) -> str | None:
+    """Delete the next message of a queue, and return its payload."""
+    row = _rows(using).filter(pk__in=_next(using, [queue], 1))
+    payload = row.values_list("payload", flat=True).first()
+    row.delete()
+    return payload
+
+
+def _next(using: str, names: Sequence[str], count: int) -> list[int]:
+    due = _rows(using).filter(state=State.SCHEDULED, due_at__lte=timezone.now())
+    if keys := list(due.order_by("due_at").values_list("pk", flat=True)[:BATCH]):
+        _rows(using).filter(pk__in=keys).update(state=State.READY)
+    ready = _rows(using).filter(state=State.READY).order_by("-priority", "pk")
+    heads = [ready.filter(queue=name).values_list("pk", flat=True)[:count] for name in names]
+    return list(islice((key for turn in zip_longest(*heads) for key in turn if key), count))
+
+
+def held_by(using: str, holder: str) -> QuerySet[QueuedTask]:
+    """Return the messages that a holder has taken."""
+    return _rows(using).filter(state__in=HELD, holder=holder)
+
+
+def begin(using: str, holder: str, keys: Collection[Key], state: int) -> None:
+    """Mark tasks as begun. Take back those that have returned to their queue meanwhile."""
+    mine = _with_keys(using, keys).filter(holder__in=(holder, ""))
+    mine.exclude(state__in=(state, State.ASIDE)).update(state=state, holder=holder)
+
+
+def finish(using: str, keys: Collection[Key]) -> None:
+    """Delete messages, whoever has them now: their tasks have run."""
+    _with_keys(using, keys).delete()
+
+
+def own(using: str, holder: str, keys: Collection[Key]) -> QuerySet[QueuedTask]:
+    """Return those of the messages that the holder still has."""
+    return _with_keys(using, keys).filter(holder=holder)
+
+
+def give_back(rows: QuerySet[QueuedTask]) -> None:
+    """Return held messages to their places in their queues."""
+    rows.update(state=State.READY, holder="")
+
+
+def put_aside(rows: QuerySet[QueuedTask], why: str, **changes: Any) -> None:
+    """Keep held messages from all workers, until an operator sends them again."""
+    for task, task_id in rows.values_list("task", "task_id"):
+        logger.error(
+            "The task %s %s is put aside. %s To run it, choose 'Send again' in the admin's "
+            "'Queued tasks'.",
+            *(task, task_id, why),
+        )
+    rows.update(state=State.ASIDE, holder="", error=why, **changes)
+
+
+def bury(rows: QuerySet[QueuedTask], how: str) -> None:
+    """Deal with held messages whose process has died. Only tasks that had begun are blamed."""
+    put_aside(
+        rows.filter(state=State.STARTING),
+        f"{how} just as the task began. It may have run, and without acks_late it must not run "
+        "twice.",
+    )
+    running = rows.filter(state=State.RUNNING)
+    put_aside(
+        running.filter(deaths__gte=DEATHS_MAX - 1),
+        f"The process that ran it has died {DEATHS_MAX} times. The last time: {how}.",
+        deaths=DEATHS_MAX,
+    )
+    running.update(deaths=F("deaths") + 1)
+    give_back(rows)
+
+
+def _with_keys(using: str, keys: Collection[Key]) -> QuerySet[QueuedTask]:
+    return _rows(using).filter(pk__in=[pk for pk, _ in keys], tag__in=[tag for _, tag in keys])
+
+
+def _rows(using: str) -> QuerySet[QueuedTask]:
+    return QueuedTask.objects.using(using)

@@ -1,0 +1,106 @@
+"""Fits the broker into a Celery worker: the gate, the worker's events, and its last writes."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from multiprocessing.util import Finalize
+from typing import TYPE_CHECKING, Any
+
+from celery import bootsteps
+from celery.signals import worker_init, worker_process_init
+
+from raftdjango.celery.broker import SCHEME, broker_alias
+
+if TYPE_CHECKING:
+    from raftdjango.celery.broker.holder import Holder
+    from raftdjango.celery.models import Notice
+
+logger = logging.getLogger("raftdjango.celery")
+
+LAST_WRITE_S = 5.0
+"""How long a worker that ends tries to give messages back. After that, its lease does it."""
+PRESENCE = frozenset({"worker.online", "worker.heartbeat", "worker.offline"})
+
+
+class ThisProcess:
+    """What the transport needs to know about the process that it runs in."""
+
+    is_worker = False
+    """Whether this is a worker or a process of its pool. These wait for the cluster for ever."""
+    step: Step | None = None
+
+
+class Step(bootsteps.StartStopStep):  # type: ignore[misc]
+    """A step of the worker's consumer, which Celery starts again whenever it reconnects."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Any, **kwargs: Any) -> None:
+        super().__init__(consumer, **kwargs)
+        self._consumer, self._pid = consumer, os.getpid()
+        self._holders: list[Holder] = []
+        self._run, consumer.on_task_request = consumer.on_task_request, self._on_request
+        ThisProcess.step = self
+        Finalize(None, self._finish, exitpriority=1)  # At the exit of this process, not a child's.
+
+    def start(self, consumer: Any) -> None:
+        """Give the channel of the tasks a gate."""
+        from raftdjango.celery.broker.gate import Gate
+
+        holder = consumer.task_consumer.channel.holder
+        holder.gate = Gate(holder, consumer.pool, self._run)
+        self._holders = [*(each for each in self._holders if not each.join(0)), holder]
+
+    def _on_request(self, request: Any) -> None:
+        message = request.message
+        if message.held is None:  # A broadcast task has no row.
+            self._run(request)
+        else:
+            message.channel.holder.gate.add(message.held, request)
+
+    def takes_over(self, notice: Notice) -> bool:
+        """Drop a notice, or leave it to the holder. The worker's loop must not wait for a commit."""
+        if os.getpid() != self._pid:
+            return False
+        if notice.routing_key in PRESENCE:
+            groups = getattr(self._consumer.event_dispatcher, "groups", None)
+            if groups and "task" not in groups:
+                return True  # Celery sends these even while events are off.
+        if not self._holders or self._holders[-1].is_closed:
+            return False
+        self._holders[-1].notices.append(notice)
+        self._holders[-1].hurry()
+        return True
+
+    def _finish(self) -> None:
+        """Wait for the last writes. Without its acknowledgement, a task would run again."""
+        from celery.worker import state
+
+        deadline = time.monotonic() + LAST_WRITE_S
+        for holder in self._holders:
+            holder.close()
+            while not holder.join(0.05) and (
+                time.monotonic() < deadline or (holder.owes() and state.should_terminate is None)
+            ):
+                pass
+
+
+@worker_init.connect
+def prepare_worker(sender: Any, **kwargs: Any) -> None:
+    """Add the step to a worker of this broker."""
+    from celery.worker.consumer import Gossip, Mingle
+
+    if broker_alias(sender.app.conf.broker_read_url) is not None:
+        ThisProcess.is_worker = True
+        sender.app.steps["consumer"].add(Step)
+        # Celery knows by name the brokers that can broadcast.
+        for step in (Gossip, Mingle):
+            step.compatible_transports = {*step.compatible_transports, SCHEME}
+
+
+@worker_process_init.connect
+def prepare_pool_process(**kwargs: Any) -> None:
+    """A process that is spawned, and not forked, has not seen `prepare_worker`."""
+    ThisProcess.is_worker = True

@@ -69,7 +69,7 @@ class QueuedTask(ReplicatedModel):
         default_permissions = ("view", "delete")
         indexes: ClassVar = [
             models.Index(fields=["state", "queue", "-priority"], name="raft_queued_task_next"),
-            models.Index(fields=["state", "due_at"], name="raft_queued_task_due"),
+            models.Index(fields=["state", "queue", "due_at"], name="raft_queued_task_due"),
             models.Index(
                 fields=["expires_ms"],
                 condition=models.Q(expires_ms__isnull=False),

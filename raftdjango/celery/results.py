@@ -7,19 +7,26 @@ from the stored results whether all tasks are done.
 
 from __future__ import annotations
 
+import logging
+import sys
+import time
 from typing import Any
 
 from celery import maybe_signature
 from celery.result import AsyncResult
 from celery.states import READY_STATES
-from django.db import router
+from django.db import connections, router
 from django_celery_results.backends.database import DatabaseBackend, trigger_callback
 from django_celery_results.models import ChordCounter, TaskResult
 
-from raftdjango.exceptions import ReplicationError
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, ReplicationError
 from raftdjango.transaction import atomic_retry
 
 __all__ = ["ResultBackend"]
+
+logger = logging.getLogger("raftdjango.celery")
+
+PAUSE_S = 0.5
 
 
 class ResultBackend(DatabaseBackend):  # type: ignore[misc]
@@ -31,12 +38,20 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         """Also retry after any `ReplicationError`, since storing a result twice is harmless."""
-        return isinstance(exc, ReplicationError) or super().exception_safe_to_retry(exc)
+        if isinstance(exc, ReplicationError):
+            return not _is_in_transaction()  # That has failed as a whole.
+        return bool(super().exception_safe_to_retry(exc))
+
+    def chord_error_from_stack(self, *args: Any, **kwargs: Any) -> Any:
+        """Fail a chord, but not because the transaction that sends its callback has to run again."""
+        if isinstance(error := sys.exception(), ReplicationError) and _is_in_transaction():
+            raise error
+        return super().chord_error_from_stack(*args, **kwargs)
 
     def on_chord_part_return(self, request: Any, state: Any, result: Any, **kwargs: Any) -> None:
         """Send a chord's callback if all its tasks are done. This task's result is stored."""
         if not request.group or not self._all_done(request.group):
-            return
+            return None
 
         @atomic_retry(using=router.db_for_write(ChordCounter))
         def call_back() -> None:
@@ -50,7 +65,12 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
             # one would never run.
             chord.delete()
 
-        call_back()
+        while True:
+            try:
+                return call_back()
+            except (ClusterUnavailable, CommitUncertain) as error:
+                logger.warning("The callback of the chord %s waits: %s", request.group, error)
+                time.sleep(PAUSE_S)
 
     def _all_done(self, group_id: str) -> bool:
         chord = ChordCounter.objects.filter(group_id=group_id).first()
@@ -62,3 +82,7 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         return done == len(tasks) and all(
             each.ready() for each in results if not isinstance(each, AsyncResult)
         )
+
+
+def _is_in_transaction() -> bool:
+    return connections[router.db_for_write(ChordCounter)].in_atomic_block

@@ -122,8 +122,8 @@ class Upkeep:
 @task_unknown.connect
 def return_to_outbox(message: Any, name: str, **kwargs: Any) -> None:
     """Keep the task of a change that has reached a worker with older code. Celery drops it."""
-    if not (message.headers or {}).get(HEADER):
-        return
+    if not (message.headers or {}).get(HEADER) or getattr(message, "held", None):
+        return  # The cluster as a broker puts the task aside itself.
     args, arguments, _ = message.decode()
     route = {key: message.delivery_info.get(key) for key in ("exchange", "routing_key")}
     options = {**route, "task_id": kwargs["id"], "headers": {HEADER: True}}

@@ -6,6 +6,7 @@ is only prefetched is never blamed for a death, and never runs here after anothe
 
 from __future__ import annotations
 
+import threading
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +36,7 @@ class Gate:
         self._passed: dict[Held, Any] = {}
         """Celery's requests, until they go to the pool, and from then on."""
         self._left_at: dict[Held, float] = {}
+        self._lock = threading.Lock()
 
     def add(self, held: Held, request: Any) -> None:
         """Take a request that Celery wants to run."""
@@ -51,30 +53,28 @@ class Gate:
             return on_failure(info, *args, **kwargs)
 
         request.acknowledge, request.on_failure = acknowledge_now, note_failure
-        self._waiting[held] = request
+        with self._lock:
+            self._waiting[held] = request
         self._holder.hurry()
 
     def choose(self) -> None:
-        """Choose a task for each free process."""
-        waiting = {held: each for held, each in self._waiting.copy().items() if not held.end}
-        busy = {held for held in waiting if held.state != State.TAKEN} | self._running()
-        if not self._holder.queues:
-            for held in busy & waiting.keys():
-                self._give_up(held)
-        elif not _is_stopping():
-            # A pool of greenlets counts only those that are at work.
-            size = max(self._pool.num_processes or 1, self._pool.limit * self._pool.is_green)
-            for held, request in waiting.items():
-                if len(busy) >= size:
-                    break
-                if held not in busy and not (_is_suspect(held) and any(map(_is_suspect, busy))):
-                    held.state = State.RUNNING if request.task.acks_late else State.STARTING
-                    busy.add(held)
-
-    def _give_up(self, held: Held) -> None:
-        # Both threads remove the request before they act on it, so only one of them does.
-        if self._waiting.pop(held, None):
-            held.end = held.end or End.RETURNED
+        """Choose a task for each free process. A worker that stops gives back those that wait."""
+        if _is_stopping():
+            self._holder.queues = []
+        with self._lock:
+            for held in self._waiting:
+                if held.queue not in self._holder.queues:
+                    held.end = held.end or End.RETURNED
+            waiting = {held: each for held, each in self._waiting.items() if not held.end}
+            busy = {held for held in waiting if held.state != State.TAKEN} | self._running()
+        # A pool of greenlets counts only those that are at work.
+        size = max(self._pool.num_processes or 1, self._pool.limit if self._pool.is_green else 0)
+        for held, request in waiting.items():
+            if len(busy) >= size:
+                break
+            if held not in busy and not (_is_suspect(held) and any(map(_is_suspect, busy))):
+                held.state = State.RUNNING if request.task.acks_late else State.STARTING
+                busy.add(held)
 
     def _running(self) -> set[Held]:
         running = set()
@@ -93,16 +93,18 @@ class Gate:
 
     def open(self) -> None:
         """Send the tasks to the pool that may begin, and forget those that are gone."""
-        for held, request in self._waiting.copy().items():
-            if held.end:
-                self._waiting.pop(held, None)
+        for held, request in list(self._waiting.items()):
+            with self._lock:
+                if may_run := held.has_begun and not held.end and not _is_stopping():
+                    self._passed[held] = request
+                if may_run or held.end:
+                    del self._waiting[held]
+            if may_run:
+                self._run(request)
+            elif held not in self._waiting:
+                state.reserved_requests.discard(request)
                 if state.requests.get(request.id) is request:
                     del state.requests[request.id]
-                state.reserved_requests.discard(request)
-            elif held.has_begun and not _is_stopping():
-                self._passed[held] = request
-                if self._waiting.pop(held, None):
-                    self._run(request)
 
 
 def _is_suspect(held: Held) -> bool:

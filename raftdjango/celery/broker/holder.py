@@ -241,7 +241,7 @@ class Holder:
 
     def _write_holdings(self, ended: list[Held]) -> tuple[dict[queues.Key, int], list[Held]]:
         """Begin and take messages. Return the states of the holder's rows, and the new messages."""
-        kept = {held.key: held for held in self.messages() if held not in ended}
+        kept = {held.key: held for held in set(self.messages()) - set(ended)}
         for state in (queues.State.RUNNING, queues.State.STARTING):
             if keys := [key for key, held in kept.items() if held.state == state]:
                 queues.begin(self.using, self.name, keys, state)
@@ -255,7 +255,7 @@ class Holder:
         if unknown := states.keys() - kept.keys():
             rows = queues.own(self.using, self.name, unknown).order_by("-priority", "pk")
             found = rows.values_list("pk", "tag", "queue", "deaths", "payload")
-            new = [Held((pk, tag), *rest) for pk, tag, *rest in found]
+            new = [Held(row[:2], *row[2:]) for row in found]
         self._leases.write(is_holding=bool(states))
         return states, new
 

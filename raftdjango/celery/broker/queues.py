@@ -12,11 +12,11 @@ import logging
 import os
 from datetime import datetime
 from itertools import islice, zip_longest
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.db import connections
-from django.db.models import Count, F, Min
+from django.db.models import F
 from django.utils import timezone
 from kombu.utils.json import dumps
 
@@ -43,45 +43,15 @@ PRIORITY_MAX = 255
 HELD = (State.TAKEN, State.RUNNING, State.STARTING)
 
 
-class Summary(NamedTuple):
-    """The numbers of one queue."""
-
-    queue: str
-    depth: int
-    """The tasks that are due and have not begun, including those that workers have prefetched."""
-    oldest: datetime | None
-    """Since when the oldest of them is due."""
-    scheduled: int
-    running: int
-    aside: int
-
-
 def tasks(using: str) -> QuerySet[QueuedTask]:
     """Return all messages but the results of `rpc://`."""
     return _rows(using).filter(expires_ms=None)
 
 
-def summaries(using: str) -> list[Summary]:
-    """Return the numbers of each queue that has tasks. This reads all rows."""
-    now, found = timezone.now(), {}
-    groups = tasks(using).values_list("queue", "state").annotate(Count("pk"), Min("due_at"))
-    # Only workers turn scheduled tasks into ready ones, and none may be running.
-    overdue = groups.filter(state=State.SCHEDULED, due_at__lte=now)
-    rest = groups.exclude(state=State.SCHEDULED, due_at__lte=now)
-    for queue, state, count, since in [*((q, State.READY, n, t) for q, _, n, t in overdue), *rest]:
-        each = found.get(queue) or Summary(queue, 0, None, 0, 0, 0)
-        if state in (State.READY, State.TAKEN):
-            each = each._replace(depth=each.depth + count, oldest=min(each.oldest or since, since))
-        else:
-            name = {State.SCHEDULED: "scheduled", State.ASIDE: "aside"}.get(state, "running")
-            each = each._replace(**{name: getattr(each, name) + count})
-        found[queue] = each
-    return sorted(found.values())
-
-
 def send_again(rows: QuerySet[QueuedTask]) -> int:
     """Return those of the tasks to their queues that were put aside, and count them."""
-    return rows.filter(state=State.ASIDE).update(state=State.READY, deaths=0, error="")
+    aside = rows.filter(state=State.ASIDE)
+    return aside.update(state=State.READY, due_at=timezone.now(), deaths=0, error="")
 
 
 def put(using: str, queue: str, message: dict[str, Any], *, expires_ms: int | None = None) -> None:
@@ -117,12 +87,10 @@ def waiting(using: str, queue: str) -> QuerySet[QueuedTask]:
 def has_work(using: str, names: Sequence[str]) -> bool:
     """Return whether `take` is worth a transaction. Idle workers ask this all the time."""
     now = connections[using].ops.adapt_datetimefield_value(timezone.now())
-    sql = (
-        f"SELECT 1 FROM {TABLE} WHERE state = ? AND queue IN ({', '.join('?' * len(names))})"  # noqa: S608
-        f" UNION ALL SELECT 1 FROM {TABLE} WHERE state = ? AND due_at <= ? LIMIT 1"
-    )
+    rows = f"SELECT 1 FROM {TABLE} WHERE queue IN ({', '.join('?' * len(names))}) AND state ="  # noqa: S608
+    sql = f"{rows} {State.READY} UNION ALL {rows} {State.SCHEDULED} AND due_at <= ? LIMIT 1"
     with local_database(using) as database:
-        found = database.execute(sql, (State.READY.value, *names, State.SCHEDULED.value, now))
+        found = database.execute(sql, (*names, *names, now))
         return bool(found.fetchall())
 
 
@@ -144,8 +112,8 @@ def pop(using: str, queue: str) -> str | None:
 
 
 def _next(using: str, names: Sequence[str], count: int) -> list[int]:
-    due = _rows(using).filter(state=State.SCHEDULED, due_at__lte=timezone.now())
-    if keys := list(due.order_by("due_at").values_list("pk", flat=True)[:BATCH]):
+    due = _rows(using).filter(state=State.SCHEDULED, queue__in=names, due_at__lte=timezone.now())
+    if keys := list(due.values_list("pk", flat=True)[:BATCH]):
         _rows(using).filter(pk__in=keys).update(state=State.READY)
     ready = _rows(using).filter(state=State.READY).order_by("-priority", "pk")
     heads = [ready.filter(queue=name).values_list("pk", flat=True)[:count] for name in names]

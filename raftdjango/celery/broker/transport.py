@@ -8,19 +8,24 @@ No error of the database is among the transport's `connection_errors`. So kombu 
 an error nor repeats the write, which may have been committed.
 """
 
+# mypy: allow-untyped-calls
+
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import select
 import socket
 import time
 from collections import deque
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property, partial
 from queue import Empty
 from typing import TYPE_CHECKING, Any
 
+from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from celery import current_app
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, transaction
@@ -32,7 +37,7 @@ from raftdjango import __version__
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import PREFIX, SCHEME, broker_alias, not_replicated, notices, queues
 from raftdjango.celery.broker.holder import ERROR_PAUSE_S, End, Held, Holder
-from raftdjango.celery.broker.worker import LAST_WRITE_S, ThisProcess
+from raftdjango.celery.broker.worker import LAST_WRITE_S, ThisProcess, defers
 from raftdjango.conf import replicated_aliases
 from raftdjango.events.poller import POLL_S
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -49,7 +54,7 @@ LISTEN_S = 0.05
 RESOLVE_S = 3600.0
 
 
-class Message(virtual.Message):  # type: ignore[misc]
+class Message(virtual.Message):
     """A message that knows its row."""
 
     def __init__(self, payload: dict[str, Any], channel: Any = None, **kwargs: Any) -> None:
@@ -59,7 +64,7 @@ class Message(virtual.Message):  # type: ignore[misc]
             self.delivery_tag = self.held
 
 
-class Channel(virtual.Channel):  # type: ignore[misc]
+class Channel(virtual.Channel):
     """Publishes in the caller's thread and transaction, and consumes through a `Holder`."""
 
     Message = Message
@@ -88,17 +93,17 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     # -- declaring -----------------------------------------------------------------------------
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **kwargs: Any) -> Any:
-        return to_rabbitmq_queue_arguments(arguments, **kwargs)  # type: ignore[no-untyped-call]
+        return to_rabbitmq_queue_arguments(arguments, **kwargs)
 
     def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002
         """Count the queue's messages only for who asks: each sender declares its queue."""
         queue = queue or f"amq.gen-{os.urandom(16).hex()}"
         if passive:
-            return virtual.base.queue_declare_ok_t(queue, self._size(queue), 0)
+            return queue_declare_ok_t(queue, self._size(queue), 0)
         expires = "x-expires" in (kwargs.get("arguments") or {})
         if expires or kwargs.get("auto_delete") or kwargs.get("exclusive"):
             self.connection.private.add(queue)
-        return virtual.base.queue_declare_ok_t(queue, 0, 0)
+        return queue_declare_ok_t(queue, 0, 0)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
         if queue in self.connection.private and queue not in self.connection.inboxes:
@@ -125,14 +130,17 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **kwargs: Any) -> None:
         """Write a message to the queues that it is routed to, or else as a notice."""
         self._inplace_augment_message(message, exchange, routing_key)
+        _outside_event_loop(partial(self._publish, message, exchange, routing_key))
+
+    def _publish(self, message: Any, exchange: str, routing_key: str) -> None:
         if names := self._route(message, exchange, routing_key):
             for name in names:
                 self._put(name, message)
             return
         notice = notices.build(exchange, routing_key, message)
-        if ThisProcess.step is None or not ThisProcess.step.takes_over(notice):
-            post = partial(self._write, partial(notices.post, self.using, [notice]))
-            transaction.on_commit(post, using=self.using)
+        post = partial(notices.post, self.using, [notice])
+        if ThisProcess.step is None or not ThisProcess.step.takes_over(notice, post):
+            transaction.on_commit(partial(self._write, post), using=self.using)
 
     def _route(self, message: Any, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
@@ -162,7 +170,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             expires_ms = notices.expiry(self.using, RESULT_KEPT_S) if is_result else None
             queues.put(self.using, queue, message, expires_ms=expires_ms)
 
-        self._write(put)
+        write = partial(self._write, put)
+        if not (connections[self.using].in_atomic_block and defers(message["headers"], write)):
+            write()
 
     def _write(self, write: Callable[[], None]) -> None:
         """In a worker, wait for the cluster: Celery drops a retry or a chain that it cannot send."""
@@ -195,7 +205,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def basic_consume(
         self,
         queue: str,
-        no_ack: bool,
+        no_ack: bool,  # noqa: FBT001
         callback: Any,
         consumer_tag: str,
         **kwargs: Any,
@@ -210,7 +220,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Stop delivering a queue's messages."""
-        queue = self._tag_to_queue.get(consumer_tag)
+        queue = self._tag_to_queue.get(consumer_tag, "")
         super().basic_cancel(consumer_tag)
         self._receivers.pop(queue, None)
         self._polled.discard(queue)
@@ -242,7 +252,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 replication_of(connections[self.using]).transaction.take_lock()
                 payload = queues.pop(self.using, queue)
             if payload is not None:
-                return loads(payload)  # type: ignore[no-untyped-call]
+                return loads(payload)
         raise Empty
 
     def deliver(self) -> bool:
@@ -251,8 +261,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             holder.gate.open()
         while holder is not None and holder.arrived:
             held = holder.arrived.popleft()
-            if not held.end and (receive := self._receivers.get(held.queue)):
-                receive(loads(held.payload) | {"held": held})  # type: ignore[no-untyped-call]
+            if (receive := self._receivers.get(held.queue)) is None:
+                holder.end(held, End.RETURNED)
+            elif not held.end:
+                receive(loads(held.payload) | {"held": held})
                 return True
         return False
 
@@ -276,7 +288,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 inbox.extend(row[2] for row in rows if queue in self._lookup(*row[:2]))
         if not inbox:
             raise Empty
-        return loads(inbox.popleft())  # type: ignore[no-untyped-call]
+        return loads(inbox.popleft())
 
     def close(self) -> None:
         """Give back the messages whose tasks do not run."""
@@ -287,7 +299,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 holder.join(LAST_WRITE_S)
 
 
-class Transport(virtual.Transport):  # type: ignore[misc]
+class Transport(virtual.Transport):
     """A connection to the broker. It has no connection of its own to the database."""
 
     Channel = Channel
@@ -345,7 +357,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             return bool(self._pair()[0].recv(4096))
         return False
 
-    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+    def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
         """Deliver one message, or raise `TimeoutError`."""
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         while not any(each.poll() or each.deliver() for each in list(self.channels)):
@@ -376,3 +388,19 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         receiving, timer = self._pair()[0], loop.call_repeatedly(LISTEN_S, poll)
         loop.add_reader(receiving, deliver)
         self._unregister = unregister
+
+
+def _outside_event_loop(write: Callable[[], None]) -> None:
+    """Let async code call `delay()`, as with other brokers. Django refuses queries in its thread."""
+
+    def write_and_close() -> None:
+        try:
+            write()
+        finally:
+            connections.close_all()
+
+    if asyncio._get_running_loop() is None:
+        write()
+    else:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(write_and_close).result()

@@ -8,12 +8,15 @@ import time
 from multiprocessing.util import Finalize
 from typing import TYPE_CHECKING, Any
 
-from celery import bootsteps
-from celery.signals import worker_init, worker_process_init
+from celery import bootsteps, current_task
+from celery.signals import task_postrun, worker_init, worker_process_init
+from django.db import Error
 
 from raftdjango.celery.broker import SCHEME, broker_alias
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftdjango.celery.broker.holder import Holder
     from raftdjango.celery.models import Notice
 
@@ -60,7 +63,7 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
         else:
             message.channel.holder.gate.add(message.held, request)
 
-    def takes_over(self, notice: Notice) -> bool:
+    def takes_over(self, notice: Notice, post: Callable[[], None]) -> bool:
         """Drop a notice, or leave it to the holder. The worker's loop must not wait for a commit."""
         if os.getpid() != self._pid:
             return False
@@ -68,10 +71,14 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
             groups = getattr(self._consumer.event_dispatcher, "groups", None)
             if groups and "task" not in groups:
                 return True  # Celery sends these even while events are off.
-        if not self._holders or self._holders[-1].is_closed:
-            return False
-        self._holders[-1].notices.append(notice)
-        self._holders[-1].hurry()
+        if self._holders and not (holder := self._holders[-1]).is_closed:
+            holder.notices.append(notice)
+            holder.hurry()
+        else:  # An outage must keep the worker neither from starting nor from ending.
+            try:
+                post()
+            except Error as error:
+                logger.warning("This worker cannot tell the others about itself: %s", error)
         return True
 
     def _finish(self) -> None:
@@ -85,6 +92,28 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
                 time.monotonic() < deadline or (holder.owes() and state.should_terminate is None)
             ):
                 pass
+
+
+def defers(headers: dict[str, Any], put: Callable[[], None]) -> bool:
+    """Put off a retry or a replacement of the running task until that task has ended.
+
+    Celery sends these and then raises an exception, which rolls back the task's `atomic()`.
+    """
+    request = getattr(current_task, "request", None)
+    if request is None or request.is_eager or request.called_directly:
+        return False
+    nesting = "replaced_task_nesting"
+    if headers.get("id") == request.id or (headers.get(nesting) or 0) > (request.get(nesting) or 0):
+        vars(request).setdefault("_raft_deferred", []).append(put)
+        return True
+    return False
+
+
+@task_postrun.connect
+def put_deferred(task: Any, **kwargs: Any) -> None:
+    """Write what `defers` has put off. A late acknowledgement comes after this."""
+    for put in vars(task.request).pop("_raft_deferred", ()):
+        put()
 
 
 @worker_init.connect

@@ -1,3 +1,5 @@
+from typing import Any
+
 from django.db import migrations, models
 
 from raftdjango.conf import replicated_aliases
@@ -6,7 +8,7 @@ from raftdjango.conf import replicated_aliases
 class CreateEverywhere(migrations.CreateModel):
     """Every replicated database gets the table, so that the broker's URL needs no router."""
 
-    def allow_migrate_model(self, connection_alias, model):
+    def allow_migrate_model(self, connection_alias: str, model: Any) -> bool:
         return connection_alias in replicated_aliases() or super().allow_migrate_model(
             connection_alias, model
         )
@@ -67,7 +69,7 @@ class Migration(migrations.Migration):
                 'verbose_name_plural': 'queued tasks',
                 'db_table': 'raft_queued_task',
                 'default_permissions': ('view', 'delete'),
-                'indexes': [models.Index(fields=['state', 'queue', '-priority'], name='raft_queued_task_next'), models.Index(fields=['state', 'due_at'], name='raft_queued_task_due'), models.Index(condition=models.Q(('expires_ms__isnull', False)), fields=['expires_ms'], name='raft_queued_task_expires')],
+                'indexes': [models.Index(fields=['state', 'queue', '-priority'], name='raft_queued_task_next'), models.Index(fields=['state', 'queue', 'due_at'], name='raft_queued_task_due'), models.Index(condition=models.Q(('expires_ms__isnull', False)), fields=['expires_ms'], name='raft_queued_task_expires')],
             },
         ),
     ]

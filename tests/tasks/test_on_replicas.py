@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import closing
-
 import pytest
 
-from tests.tasks.brokers import Redis
+from tests.tasks.brokers import Itself
 from tests.tasks.machines import Machines
 from tests.waiting import wait_until
 
@@ -14,11 +12,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_schedulers_and_the_outbox_work_on_replicas(tmp_path):
-    with (
-        closing(Redis(tmp_path / "redis")) as broker,
-        Machines(tmp_path, broker, COMMIT_TIMEOUT_S=30) as machines,
-    ):
-        broker.start()
+    with Machines(tmp_path, Itself(), COMMIT_TIMEOUT_S=30) as machines:
         machines.start_and_migrate()
         machines.add_three_replicas()
         machines.run("beat", "r1", "r3")

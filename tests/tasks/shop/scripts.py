@@ -6,14 +6,14 @@ import time
 from datetime import datetime
 from typing import Any
 
-from celery import chord
+from celery import chord, current_app
 from django.core.cache import cache
 from django.db import transaction
 from django_celery_beat.models import CrontabSchedule, IntervalSchedule, PeriodicTask
 
 from raftdjango.celery import send
 from raftdjango.celery import tasks as maintenance
-from raftdjango.celery.models import Message
+from raftdjango.celery.models import Message, QueuedTask
 from raftdjango.locks import leader_only, lock
 from raftdjango.models import LockPlace
 from tests.cluster.scripts import *  # noqa: F403
@@ -119,3 +119,34 @@ def cached(key: str, value: Any = None) -> Any:
     if value is not None:
         cache.set(key, value)
     return cache.get(key)
+
+
+def delay(task: str, arguments: list[Any], options: dict[str, Any]) -> str:
+    return str(getattr(tasks, task).apply_async(arguments, **options).id)
+
+
+def queued() -> list[list[str]]:
+    return [[row.get_state_display(), row.error] for row in QueuedTask.objects.order_by("pk")]
+
+
+def control(command: str, *arguments: Any) -> Any:
+    """Send a command to the workers, and wait for three replies."""
+    return getattr(current_app.control, command)(*arguments, reply=True, limit=3, timeout=60)
+
+
+def reconnect(worker: str) -> None:
+    current_app.control.broadcast("reconnect", destination=[worker])
+
+
+def next_event(kind: str) -> str:
+    found: list[str] = []
+    with current_app.connection() as connection:
+        handlers = {kind: lambda event: found.append(event["hostname"])}
+        for _ in current_app.events.Receiver(connection, handlers).consume(wakeup=False):
+            if found:
+                break
+    return found[0]
+
+
+def delete_queued() -> None:
+    QueuedTask.objects.all().delete()

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
+from pathlib import Path
 from typing import Any
 
+import amqp
 from celery import shared_task
+from celery.worker.control import control_command
 
 from tests.cluster.project.models import Item
 from tests.tasks.shop.changing import row_changed
@@ -48,3 +53,27 @@ def slow(name: str, seconds: float) -> None:
 def look(name: str) -> None:
     """Whether this machine has the item that the sender had made."""
     note("look", name=name, found=Item.objects.filter(name=name).exists())
+
+
+@shared_task(bind=True)
+def until(self: Any, name: str, file: str) -> None:
+    """Run until the file exists."""
+    note("until", name=name, worker=self.request.hostname)
+    while not Path(file).exists():
+        time.sleep(0.05)
+
+
+@shared_task
+def die() -> None:
+    note("die")
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@control_command()
+def reconnect(state: Any) -> None:
+    """Have a worker take its connection for broken."""
+
+    def fail() -> None:
+        raise amqp.ConnectionError("broken by the test")
+
+    state.consumer.call_soon(fail)

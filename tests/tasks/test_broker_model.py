@@ -1,0 +1,283 @@
+"""The broker's holders, gates and leases against a model, in one thread and on a clock of its own."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import Counter
+from contextlib import contextmanager, suppress
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from celery.worker import state
+from django.db import connection, transaction
+
+from raftdjango.celery.broker import holder as holder_module
+from raftdjango.celery.broker import leases, queues
+from raftdjango.celery.broker.gate import Gate
+from raftdjango.celery.broker.holder import End, Holder
+from raftdjango.celery.models import QueuedTask, WorkerLease
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, ReplicationError
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+State = QueuedTask.State
+LEASE_S = leases.MISSED_S * leases.MISSED_MAX
+
+
+def put(name: str, queue: str = "a", priority: int = 0, *, late: bool = True) -> None:
+    headers = {"task": "task", "id": name, "late": late}
+    queues.put("default", queue, {"headers": headers, "properties": {"priority": priority}})
+
+
+class Request:
+    """What the gate uses of Celery's request."""
+
+    def __init__(self, held: Any) -> None:
+        headers = json.loads(held.payload)["headers"]
+        self.held, self.id = held, headers["id"]
+        self.task = SimpleNamespace(acks_late=headers["late"])
+        self.acknowledge = self.on_failure = lambda: None
+
+
+class Worker:
+    """Does what Celery does around a holder and a gate."""
+
+    def __init__(self, world: World, size: int, prefetch: int, names: str) -> None:
+        self.world, self.size = world, size
+        self.holder = Holder("default", lambda: None, lambda: world.now)
+        self.holder.queues, self.holder.limit = list(names), prefetch
+        pool = SimpleNamespace(num_processes=size, is_green=False)
+        self.gate = self.holder.gate = Gate(self.holder, pool, self._run)
+        self.running: list[Request] = []
+
+    def step(self) -> None:
+        with suppress(ReplicationError):
+            self.holder.step()
+        self.gate.open()
+        while self.holder.arrived:
+            request = Request(self.holder.arrived.popleft())
+            state.reserved_requests.add(request)
+            self.gate.add(request.held, request)
+
+    def _run(self, request: Request) -> None:
+        self.running.append(request)
+        assert len(self.running) <= self.size
+        self.world.runs.append(request.id)
+        if not request.task.acks_late:
+            request.acknowledge()
+
+    def finish(self, request: Request, end: End = End.FINISHED) -> None:
+        self.running.remove(request)
+        state.reserved_requests.discard(request)
+        self.holder.end(request.held, end)
+
+
+class World:
+    """The workers, the clock, and what goes wrong with commits."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.workers: list[Worker] = []
+        self.runs: list[str] = []
+        self.fault = ""
+
+    def add(self, size: int = 1, prefetch: int = 4, names: str = "a") -> Worker:
+        self.workers.append(Worker(self, size, prefetch, names))
+        return self.workers[-1]
+
+    def pass_time(self, seconds: float, *, step_s: float = 2.0, finish: bool = False) -> None:
+        for _ in range(int(seconds / step_s)):
+            self.now += step_s
+            for worker in self.workers:
+                worker.step()
+                for request in list(worker.running) if finish else ():
+                    worker.finish(request)
+
+    @contextmanager
+    def atomic(self, using: str) -> Any:
+        if self.fault == "outage":
+            raise ClusterUnavailable("no majority")
+        with transaction.atomic(using):
+            yield
+            if self.fault == "not committed":
+                raise CommitUncertain("unknown")
+        if self.fault == "committed":
+            raise CommitUncertain("unknown")
+
+
+@pytest.fixture
+def world():
+    world = World()
+    with patch.object(holder_module, "transaction", world):
+        yield world
+    state.reserved_requests.clear()
+
+
+def rows() -> dict[str, tuple[int, int]]:
+    return {row.task_id: (row.state, row.deaths) for row in QueuedTask.objects.all()}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_task_is_lost_and_only_a_death_repeats_one(world: World, seed: int) -> None:
+    dice = random.Random(seed)
+    is_late: dict[str, bool] = {}
+    repeats: Counter[str] = Counter()
+    """How often a worker died with a task that had begun, and was not acknowledged in the table."""
+    for number in range(150):
+        while len(world.workers) < 3:
+            world.add(dice.randint(1, 2), dice.randint(0, 4), dice.choice(["ab", "ba", "a"]))
+        worker, roll = dice.choice(world.workers), dice.random()
+        world.now += 0.05
+        if roll < 0.2:
+            is_late[str(number)] = late = dice.random() < 0.6
+            put(str(number), dice.choice("ab"), dice.randint(0, 2), late=late)
+        elif roll < 0.4 and worker.running:
+            worker.finish(dice.choice(worker.running))
+        elif roll < 0.43:
+            world.workers.remove(worker)
+            mine = queues.held_by("default", worker.holder.name)
+            repeats.update(mine.filter(state=State.RUNNING).values_list("task_id", flat=True))
+        elif roll < 0.46:
+            world.fault = "outage"
+            world.pass_time(10 * LEASE_S, step_s=2 * LEASE_S)
+            world.fault = ""
+            for each in world.workers:  # The first to write finds all other leases very old.
+                each.step()
+                each.step()
+        elif roll < 0.5:
+            world.pass_time(6)
+        elif roll < 0.52:
+            worker.holder.close()  # It reconnects, or stops. Its tasks go on.
+            world.add(names="ab")
+        else:
+            world.fault = dice.choice(["", "", "committed", "not committed"])
+            worker.step()
+            world.fault = ""
+    world.add(size=50, prefetch=0, names="ab")
+    world.pass_time(LEASE_S + 10, finish=True)
+    while QueuedTask.objects.exclude(state=State.ASIDE).exists():
+        assert world.now < 10_000
+        world.pass_time(2, finish=True)
+
+    runs, aside = Counter(world.runs), rows()
+    for name, late in is_late.items():
+        assert runs[name] >= 1 or name in aside, f"{name} is lost"
+        assert runs[name] <= 1 + repeats[name] * late, f"{name} ran too often"
+        assert not (late and name in aside)
+    assert not WorkerLease.objects.exists()
+
+
+def test_higher_priorities_go_first_and_queues_take_turns(world: World) -> None:
+    for name, queue, priority in [("a1", "a", 0), ("a2", "a", 0), ("a3", "a", 200), ("b1", "b", 0)]:
+        put(name, queue, priority)
+    world.add(prefetch=1, names="ab")
+    world.pass_time(40, finish=True)
+    assert [name for name in world.runs if name != "b1"] == ["a3", "a1", "a2"]
+    assert world.runs.index("b1") < 2
+
+
+def test_a_killer_is_put_aside_and_its_neighbours_are_not(world: World) -> None:
+    for name in ("neighbour", "killer", "prefetched"):
+        put(name)
+    world.add(size=2)
+    while rows()["killer"][0] != State.ASIDE:
+        assert world.now < 1000
+        world.pass_time(2)
+        (worker,) = world.workers
+        names = [request.id for request in worker.running]
+        if "killer" in names:
+            if world.runs.count("killer") == 2:
+                assert rows()["prefetched"] == (State.TAKEN, 0)
+            world.workers.clear()
+            world.add(size=2)
+        elif names:
+            worker.finish(worker.running[0])
+    assert world.runs.count("killer") == queues.DEATHS_MAX
+    world.pass_time(10, finish=True)
+    assert list(rows()) == ["killer"]
+    assert "stopped answering" in QueuedTask.objects.get().error
+
+    assert queues.send_again(queues.tasks("default")) == 1
+    world.pass_time(10, finish=True)
+    assert not rows()
+
+
+def test_a_dead_workers_tasks_run_elsewhere_within_30_seconds(world: World) -> None:
+    put("late")
+    put("early", late=False)
+    dead = world.add(size=2)
+    world.pass_time(4)
+    assert rows() == {"late": (State.RUNNING, 0), "early": (State.STARTING, 0)}
+    world.workers.remove(dead)
+    world.add(size=2)
+    world.pass_time(26, step_s=0.5)
+    assert world.runs == ["late", "early", "late"]
+    assert rows() == {"late": (State.RUNNING, 1), "early": (State.ASIDE, 0)}
+
+
+def test_a_worker_that_was_cut_off_starts_nothing_that_another_has(world: World) -> None:
+    put("running")
+    put("prefetched")
+    cut_off = world.add()
+    world.pass_time(4)
+    world.workers.remove(cut_off)
+    world.add(size=2)
+    world.pass_time(2 * LEASE_S)
+    world.workers.append(cut_off)
+    cut_off.finish(cut_off.running[0])
+    world.pass_time(10)
+    assert Counter(world.runs) == {"running": 2, "prefetched": 1}
+    assert not cut_off.holder.held
+
+
+def test_after_a_restore_workers_follow_the_table(world: World) -> None:
+    put("done since")
+    worker = world.add()
+    world.pass_time(4)
+    backup = [*QueuedTask.objects.all(), *WorkerLease.objects.all()]
+    worker.finish(worker.running[0])
+    put("sent since")
+    world.pass_time(4)
+    backup[0].pk = QueuedTask.objects.get().pk  # A restore sets the keys back.
+    for row in backup:
+        row.save()
+    worker.finish(worker.running[0])
+    world.pass_time(10, finish=True)
+    assert world.runs == ["done since", "sent since", "done since"]
+    assert not rows()
+
+
+def test_an_idle_worker_writes_nothing(world: World) -> None:
+    put("one")
+    worker = world.add()
+    world.pass_time(10, finish=True)
+    for _ in range(10):
+        world.now += LEASE_S
+        assert not worker.holder.step()
+
+
+def test_taking_reads_no_more_of_a_long_queue(world: World) -> None:
+    def instructions() -> int:
+        counted: list[None] = []
+        sqlite = connection.replication.capture.connection
+        with transaction.atomic():
+            QueuedTask.objects.filter(holder="me").delete()
+            sqlite.set_progress_handler(lambda: counted.append(None), 10)
+            queues.has_work("default", ["none", "b"])
+            queues.take("default", "me", ["a", "b"], 4)
+            assert queues.held_by("default", "me").count() == 4
+            sqlite.set_progress_handler(None, 0)
+        return len(counted)
+
+    for number in range(12):
+        put(str(number))
+    row = QueuedTask.objects.values().first() | {"id": None}
+    instructions()
+    short = instructions()
+    later = {"state": State.SCHEDULED, "due_at": row["due_at"].replace(year=2999)}
+    kinds = [{}, later, later | {"queue": "b"}, {"state": State.ASIDE}, {"queue": "c"}]
+    QueuedTask.objects.bulk_create(QueuedTask(**row | kind) for kind in kinds * 300)
+    assert 0 < instructions() < 1.5 * short

@@ -1,0 +1,124 @@
+"""The cluster is the broker of three real workers, one of each kind of pool."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftdjango.celery.broker import leases, queues
+from tests.harness import STEADY
+from tests.tasks.brokers import Itself
+from tests.tasks.machines import Machines
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+POOLS = {"n1": "prefork", "n2": "solo", "n3": "threads"}
+
+
+def start_worker(site: Machines, name: str) -> None:
+    site.run("worker", name, options=(f"--pool={POOLS[name]}", f"--queues=celery,{name}"))
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+    folder = tmp_path_factory.mktemp("broker")
+    with Machines(folder, Itself(), COMMIT_TIMEOUT_S=30, **STEADY) as site:
+        site.start_and_migrate()
+        for name in POOLS:
+            start_worker(site, name)
+        for name in POOLS:
+            site.call("n1", "delay", "tick", ["first"], {"queue": name})
+        wait_until(lambda: len(site.runs("first")) == len(POOLS), "all workers")
+        yield site
+        site.assert_equal()
+        for name in POOLS:
+            assert "CRITICAL" not in (folder / name / "worker.log").read_text()
+
+
+def await_empty_queues(site: Machines) -> None:
+    site.settle()
+    wait_until(lambda: not site.call("n1", "queued"), "empty queues")
+
+
+def test_chords_countdowns_and_revoking(site: Machines) -> None:
+    site.call("n1", "control", "revoke", "unwanted")
+    site.call("n1", "delay", "tick", ["revoked"], {"task_id": "unwanted"})
+    site.call("n1", "delay", "tick", ["later"], {"countdown": 1})
+    site.call("n2", "chords", 2, 4)
+    await_empty_queues(site)
+    assert [each["sum"] for each in site.notes("callback")] == [10, 10]
+    assert (len(site.runs("later")), site.runs("revoked")) == (1, [])
+
+
+def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None:
+    site.call("n1", "control", "enable_events")
+    assert site.call("n1", "next_event", "worker-heartbeat").startswith("celery@")
+    site.call("n1", "control", "disable_events")
+
+    def is_quiet() -> bool:
+        before = site.status("n1")["commit_index"]
+        time.sleep(leases.RENEW_S + 0.5)  # That is also longer than the pause between heartbeats.
+        return site.status("n1")["commit_index"] == before
+
+    wait_until(is_quiet, "a log that stands still")
+
+
+def test_a_task_that_kills_its_process_is_put_aside(site: Machines) -> None:
+    site.call("n1", "delay", "die", [], {"queue": "n1"})
+    wait_until(lambda: site.call("n1", "queued")[0][0] == "put aside", "the last death")
+    assert "WorkerLostError" in site.call("n1", "queued")[0][1]
+    assert len(site.notes("die")) == queues.DEATHS_MAX
+    site.call("n1", "delete_queued")
+    site.call("n1", "delay", "tick", ["in a new process"], {"queue": "n1"})
+    await_empty_queues(site)
+
+
+def test_a_worker_that_reconnects_keeps_the_task_that_runs(site: Machines, tmp_path: Path) -> None:
+    site.call("n1", "delay", "until", ["reconnect", str(tmp_path / "end")], {"queue": "n1"})
+    wait_until(lambda: any(n["name"] == "reconnect" for n in site.notes("until")), "the task")
+    waiting = site.call("n1", "delay", "tick", ["behind it"], {"queue": "n1"})
+
+    def received() -> int:
+        return (site.folder / "n1" / "worker.log").read_text().count(f"[{waiting}] received")
+
+    wait_until(received, "a prefetched task")
+    site.call("n1", "reconnect", "celery@n1")
+    wait_until(lambda: received() == 2, "the prefetched task to come again")
+    (tmp_path / "end").touch()
+    await_empty_queues(site)
+    assert [note["name"] for note in site.notes("until")].count("reconnect") == 1
+    assert len(site.runs("behind it")) == 1
+
+
+def test_only_a_killed_workers_task_runs_again(site: Machines, tmp_path: Path) -> None:
+    """The two others run theirs for longer than a lease, in the middle of a warm shutdown."""
+
+    def begun() -> list[str]:
+        return sorted(note["name"] for note in site.notes("until") if note["name"] in POOLS)
+
+    for name in POOLS:
+        site.call("n1", "delay", "until", [name, str(tmp_path / "end")], {"queue": name})
+    wait_until(lambda: begun() == list(POOLS), "three tasks")
+    site.call("n1", "delay", "tick", ["prefetched"], {"queue": "n1"})
+    wait_until(lambda: site.call("n1", "queued")[-1][0] == "prefetched", "a prefetched task")
+    stopping = [site.processes["worker", name] for name in ("n1", "n2")]
+    for process in stopping:
+        process.terminate()
+    wait_until(lambda: site.call("n1", "queued")[-1][0] == "ready", "the task to be given back")
+    site.kill_process("worker", "n3")
+    site.run("worker", "n3", options=("--pool=threads", "--concurrency=4", "--queues=n1,n2,n3"))
+    wait_until(lambda: begun().count("n3") == 2, "the killed worker's task")
+    (tmp_path / "end").touch()
+    assert [process.wait(120) for process in stopping] == [0, 0]
+    await_empty_queues(site)
+    assert begun() == ["n1", "n2", "n3", "n3"]
+    assert len(site.runs("prefetched")) == 1
+    site.stop_process("worker", "n3")
+    for name in POOLS:
+        start_worker(site, name)
+        site.call("n1", "delay", "tick", ["again"], {"queue": name})
+    await_empty_queues(site)

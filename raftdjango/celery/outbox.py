@@ -157,13 +157,19 @@ class Delivery:
 
     def publish(self, messages: list[Message | ChangeTask]) -> None:
         """Hand tasks to the broker. Raise its error if it is unavailable."""
+        broker = broker_alias(self._app.conf.broker_write_url)
+        if own := [m for m in messages if isinstance(m, Message) and m._state.db == broker]:
+            with transaction.atomic(broker):  # One wait for the write lock serves them all.
+                done = [m for m in own if time.monotonic() <= self.until and self._publish(m)]
+            self._done.extend(done)
         # The pause of such a task may end meanwhile, and recording a later change would skip one.
         failed: set[str] = set()
         for message in messages:
             if time.monotonic() > self.until:
                 return
             if isinstance(message, Message):
-                self._publish(message)
+                if message._state.db != broker and self._publish(message):
+                    self._done.append(message)
             elif message.listener.name not in failed and not self._publish_change(message):
                 failed.add(message.listener.name)
 
@@ -209,7 +215,8 @@ class Delivery:
         self._done.append(task)
         return True
 
-    def _publish(self, message: Message) -> None:
+    def _publish(self, message: Message) -> bool:
+        """Return whether the task is done with: it is sent, or has its error."""
         parts: list[None] = []
 
         def count_part(**kwargs: Any) -> None:
@@ -226,7 +233,7 @@ class Delivery:
                 # Each attempt would send the first tasks of a group once more.
                 if not parts:
                     self._postpone(message, error)
-                    return
+                    return False
             logger.exception(
                 "The task %s cannot be sent, and stays in the outbox. Remove the cause, and "
                 "choose 'Send again' in the admin's 'Tasks to be sent'.",
@@ -235,7 +242,7 @@ class Delivery:
             message.error = _describe(error)
         finally:
             after_task_publish.disconnect(count_part)
-        self._done.append(message)
+        return True
 
     def _hand_over(self, message: Message) -> None:
         if (alias := message._state.db) != broker_alias(self._app.conf.broker_write_url):

@@ -95,6 +95,20 @@ def test_a_periodic_task_is_queued_once_though_its_scheduler_dies(app: Celery) -
     assert (queued(), deliver("default")) == (["due"], 0)
 
 
+def test_the_outbox_keeps_a_batch_whose_transaction_fails(app: Celery) -> None:
+    def second_fails(using, queue, message, **options) -> None:
+        if message["headers"]["id"] == "second":
+            raise ClusterUnavailable("away")
+        put(using, queue, message, **options)
+
+    put = queues.put
+    for name in ("first", "second"):
+        build_message(echo(app, name))[0].save()
+    with patch.object(queues, "put", second_fails), pytest.raises(ClusterUnavailable):
+        deliver("default")
+    assert (deliver("default"), queued()) == (2, ["first", "second"])
+
+
 def retry(task) -> None:
     task.retry(countdown=0)
 

@@ -49,8 +49,8 @@ class Worker:
         self.world, self.size = world, size
         self.holder = Holder("default", lambda: None, lambda: world.now)
         self.holder.queues, self.holder.limit = list(names), prefetch
-        pool = SimpleNamespace(num_processes=size, is_green=False)
-        self.gate = self.holder.gate = Gate(self.holder, pool, self._run)
+        self.pool = SimpleNamespace(num_processes=size, is_green=False)
+        self.gate = self.holder.gate = Gate(self.holder, self.pool, self._run)
         self.running: list[Request] = []
 
     def step(self) -> None:
@@ -121,7 +121,7 @@ def rows() -> dict[str, tuple[int, int]]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_task_is_lost_and_only_a_death_repeats_one(world: World, seed: int) -> None:
+def test_no_task_is_lost_and_only_a_death_repeats_one(world: World, seed: int) -> None:  # noqa: C901
     dice = random.Random(seed)
     is_late: dict[str, bool] = {}
     repeats: Counter[str] = Counter()
@@ -247,6 +247,16 @@ def test_after_a_restore_workers_follow_the_table(world: World) -> None:
     worker.finish(worker.running[0])
     world.pass_time(10, finish=True)
     assert world.runs == ["done since", "sent since", "done since"]
+    assert not rows()
+
+
+def test_a_worker_acknowledges_after_its_pool_has_stopped(world: World) -> None:
+    put("last")
+    worker = world.add()
+    world.pass_time(4)
+    worker.holder.close()
+    del worker.pool.num_processes
+    world.pass_time(4, finish=True)
     assert not rows()
 
 

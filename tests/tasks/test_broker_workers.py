@@ -27,16 +27,23 @@ def start_worker(site: Machines, name: str) -> None:
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     folder = tmp_path_factory.mktemp("broker")
     with Machines(folder, Itself(), COMMIT_TIMEOUT_S=30, **STEADY) as site:
-        site.start_and_migrate()
-        for name in POOLS:
+        site.start()
+        site.leader()
+        for name in POOLS:  # They wait for their tables.
             start_worker(site, name)
+        log = folder / "n1" / "worker.log"
+        wait_until(lambda: "cannot write to its broker" in log.read_text(), "a worker that waits")
+        assert site.manage("n1", "migrate", "--run-syncdb", "--skip-checks").returncode == 0
+        site.settle()
         for name in POOLS:
             site.call("n1", "delay", "tick", ["first"], {"queue": name})
         wait_until(lambda: len(site.runs("first")) == len(POOLS), "all workers")
         yield site
         site.assert_equal()
         for name in POOLS:
-            assert "CRITICAL" not in (folder / name / "worker.log").read_text()
+            log = (folder / name / "worker.log").read_text()
+            assert "CRITICAL" not in log
+            assert "raftdjango/celery/broker" not in log, "the broker has logged a traceback"
 
 
 def await_empty_queues(site: Machines) -> None:
@@ -78,15 +85,15 @@ def test_a_task_that_kills_its_process_is_put_aside(site: Machines) -> None:
 
 
 def test_a_worker_that_reconnects_keeps_the_task_that_runs(site: Machines, tmp_path: Path) -> None:
-    site.call("n1", "delay", "until", ["reconnect", str(tmp_path / "end")], {"queue": "n1"})
+    site.call("n1", "delay", "until", ["reconnect", str(tmp_path / "end")], {"queue": "n3"})
     wait_until(lambda: any(n["name"] == "reconnect" for n in site.notes("until")), "the task")
-    waiting = site.call("n1", "delay", "tick", ["behind it"], {"queue": "n1"})
+    waiting = site.call("n1", "delay", "tick", ["behind it"], {"queue": "n3"})
 
     def received() -> int:
-        return (site.folder / "n1" / "worker.log").read_text().count(f"[{waiting}] received")
+        return (site.folder / "n3" / "worker.log").read_text().count(f"[{waiting}] received")
 
     wait_until(received, "a prefetched task")
-    site.call("n1", "reconnect", "celery@n1")
+    site.call("n1", "reconnect", "celery@n3")
     wait_until(lambda: received() == 2, "the prefetched task to come again")
     (tmp_path / "end").touch()
     await_empty_queues(site)

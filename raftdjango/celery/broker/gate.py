@@ -67,6 +67,8 @@ class Gate:
                     held.end = held.end or End.RETURNED
             waiting = {held: each for held, each in self._waiting.items() if not held.end}
             busy = {held for held in waiting if held.state != State.TAKEN} | self._running()
+        if not waiting:
+            return  # A pool that has stopped cannot tell its size.
         # A pool of greenlets counts only those that are at work.
         size = max(self._pool.num_processes or 1, self._pool.limit if self._pool.is_green else 0)
         for held, request in waiting.items():

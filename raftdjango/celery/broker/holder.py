@@ -27,6 +27,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import notices, queues
 from raftdjango.celery.broker.leases import Leases
 from raftdjango.events.poller import POLL_S
+from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ logger = logging.getLogger("raftdjango.celery")
 QUICK_POLL_S = 0.001
 """The pause after a transaction, when a task may be about to end. It grows to `POLL_S`."""
 ERROR_PAUSE_S = 0.5
+HELD_MAX = 1000
 NOTICES_MAX = 10_000
 """While nothing can be written, older events and replies than this many are dropped."""
 
@@ -100,7 +102,7 @@ class Holder:
         self.name = f"{socket.gethostname()} (process {os.getpid()}, {os.urandom(4).hex()})"
         self.queues: list[str] = []
         self.limit = 0
-        """How many unacknowledged messages the channel wants. 0 is any number."""
+        """How many unacknowledged messages the channel wants. 0 stands for `HELD_MAX`."""
         self.gate: Starter | None = None
         self.held: dict[queues.Key, Held] = {}
         self.arrived: deque[Held] = deque()
@@ -164,6 +166,8 @@ class Holder:
                         exc_info=not isinstance(error, Error),
                     )
                 has_warned = True
+                if isinstance(error, TransactionTooLarge):
+                    self.notices.clear()  # A huge reply must not hold up the tasks for ever.
                 with _forking:
                     connections[self.using].close()
                 time.sleep(ERROR_PAUSE_S)
@@ -218,10 +222,10 @@ class Holder:
     def _room(self) -> int:
         if not self.queues:
             return 0
-        return self.limit - sum(not m.end for m in self.messages()) if self.limit else queues.BATCH
+        return (self.limit or HELD_MAX) - sum(not held.end for held in self.messages())
 
     def _write_ends(self) -> list[Held]:
-        ended = [held for held in self.messages() if held.end]
+        ended = [held for held in self.messages() if held.end][:HELD_MAX]
         keys = defaultdict(list)
         for held in ended:
             keys[held.end, "" if held.end is End.FINISHED else held.reason].append(held.key)

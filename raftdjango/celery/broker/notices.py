@@ -59,11 +59,14 @@ class Listener:
         with suppress(Error):
             if not connections[using].in_atomic_block:
                 replication_of(connections[using]).refresh()
-        self._position = self._last()
+        self._position: int | None = None
+        with suppress(Error):  # A worker may start before its machine has the tables.
+            self.read()
 
     def read(self) -> list[tuple[str, str, str]]:
         """Return the exchange, the routing key and the payload of the next notices."""
-        if (last := self._last()) <= self._position:
+        last = self._query(f"SELECT max(id) FROM {TABLE}")[0][0] or 0  # noqa: S608
+        if self._position is None or last <= self._position:
             self._position = last  # A restore sets the keys back.
             return []
         rows = self._query(
@@ -72,9 +75,6 @@ class Listener:
         )
         self._position = rows[-1][0] if rows else last
         return [row[1:] for row in rows]
-
-    def _last(self) -> int:
-        return self._query(f"SELECT max(id) FROM {TABLE}")[0][0] or 0  # noqa: S608
 
     def _query(self, sql: str) -> list[Any]:
         with local_database(self._using) as database:

@@ -115,8 +115,8 @@ class Channel(virtual.Channel):
             return
         for exchange, routing_key, arguments in list(self.state.queue_bindings(queue)):
             self.queue_unbind(queue, exchange, routing_key, arguments)
-        self.connection.inboxes.pop(queue, None)
-        self._purge(queue)
+        if self.connection.inboxes.pop(queue, None) is None:
+            self._purge(queue)
 
     def _size(self, queue: str) -> int:
         return queues.waiting(self.using, queue).count()

@@ -8,7 +8,7 @@ from raftdjango.conf import replicated_aliases
 class CreateEverywhere(migrations.CreateModel):
     """Every replicated database gets the table, so that the broker's URL needs no router."""
 
-    def allow_migrate_model(self, connection_alias: str, model: Any) -> bool:
+    def allow_migrate_model(self, connection_alias: Any, model: Any) -> bool:
         return connection_alias in replicated_aliases() or super().allow_migrate_model(
             connection_alias, model
         )

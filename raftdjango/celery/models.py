@@ -57,6 +57,8 @@ class QueuedTask(ReplicatedModel):
     """The name of the `WorkerLease` under which a worker has taken the message."""
     deaths = models.SmallIntegerField(_("workers lost"), default=0)
     """How often the process that ran the task has died."""
+    redelivered = models.BooleanField(default=False)
+    """Whether a worker has had the message before. Tasks find this in their `delivery_info`."""
     error = models.TextField(_("error"), blank=True)
     """Why the task was put aside."""
     expires_ms = models.BigIntegerField(_("expires"), null=True, blank=True)

@@ -75,7 +75,8 @@ def test_migrate_puts_each_table_in_its_place(cluster: Cluster) -> None:
     worker = cluster.worker("n2")
     tables = {alias: worker.call("tables", alias) for alias in ALIASES}
     shop = ["shop_currency", "shop_line", "shop_order", "shop_order_currencies"]
-    sharded = ["django_migrations", "raft_outbox", *shop]
+    tasks = ["raft_notice", "raft_outbox", "raft_queued_task", "raft_worker_lease"]
+    sharded = ["django_migrations", *tasks, *shop]
     assert tables["shard_0"] == tables["shard_1"] == sharded
     assert tables["shard_keys"] == ["django_migrations", "raft_shard_key"]
     assert tables["files"] == []

@@ -27,6 +27,7 @@ from raftdjango.celery.models import Message, Notice, QueuedTask
 from raftdjango.celery.outbox import Delivery, build_message, deliver
 from raftdjango.celery.results import ResultBackend
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -205,6 +206,23 @@ def test_exchanges_route_by_the_projects_queues(app: Celery) -> None:
     assert Notice.objects.get().exchange == "everybody"
     with pytest.raises(LookupError, match="CELERY_TASK_QUEUES"):
         echo(app, "z", exchange="feeds", routing_key="other").delay()
+
+
+def test_a_message_that_was_requeued_says_so(app: Celery) -> None:
+    def receive(message) -> None:
+        seen.append(message.delivery_info["redelivered"])
+        message.ack() if seen[-1] else message.requeue()
+
+    seen: list[bool] = []
+    echo(app, "again").delay()
+    with (
+        app.connection() as connection,
+        Consumer(connection, [Queue("celery")], on_message=receive),
+    ):
+        for _ in range(2):
+            connection.drain_events(timeout=120)
+    assert seen == [False, True]
+    wait_until(lambda: not queued(), "the acknowledgement")
 
 
 def test_purge_leaves_what_workers_hold(app: Celery) -> None:

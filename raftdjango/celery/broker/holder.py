@@ -68,6 +68,7 @@ class Held:
     key: queues.Key
     queue: str
     deaths: int
+    redelivered: bool
     payload: str
     state: int = queues.State.TAKEN
     """What the row is to say."""
@@ -258,7 +259,7 @@ class Holder:
         new = []
         if unknown := states.keys() - kept.keys():
             rows = queues.own(self.using, self.name, unknown).order_by("-priority", "pk")
-            found = rows.values_list("pk", "tag", "queue", "deaths", "payload")
+            found = rows.values_list("pk", "tag", "queue", "deaths", "redelivered", "payload")
             new = [Held(row[:2], *row[2:]) for row in found]
         self._leases.write(is_holding=bool(states))
         return states, new

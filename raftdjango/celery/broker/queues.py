@@ -143,7 +143,7 @@ def own(using: str, holder: str, keys: Collection[Key]) -> QuerySet[QueuedTask]:
 
 def give_back(rows: QuerySet[QueuedTask]) -> None:
     """Return held messages to their places in their queues."""
-    rows.update(state=State.READY, holder="")
+    rows.update(state=State.READY, holder="", redelivered=True)
 
 
 def put_aside(rows: QuerySet[QueuedTask], why: str, **changes: Any) -> None:
@@ -154,7 +154,7 @@ def put_aside(rows: QuerySet[QueuedTask], why: str, **changes: Any) -> None:
             "'Queued tasks'.",
             *(task, task_id, why),
         )
-    rows.update(state=State.ASIDE, holder="", error=why, **changes)
+    rows.update(state=State.ASIDE, holder="", redelivered=True, error=why, **changes)
 
 
 def bury(rows: QuerySet[QueuedTask], how: str) -> None:

@@ -62,6 +62,7 @@ class Message(virtual.Message):
         super().__init__(payload, channel, **kwargs)
         if self.held is not None:
             self.delivery_tag = self.held
+            self.delivery_info = {**self.delivery_info, "redelivered": self.held.redelivered}
 
 
 class Channel(virtual.Channel):

@@ -3,15 +3,16 @@ from typing import Any
 from django.db import migrations, models
 
 from raftdjango.conf import replicated_aliases
+from raftdjango.shards.databases import KEYS_ALIAS
 
 
 class CreateEverywhere(migrations.CreateModel):
     """Every replicated database gets the table, so that the broker's URL needs no router."""
 
     def allow_migrate_model(self, connection_alias: Any, model: Any) -> bool:
-        return connection_alias in replicated_aliases() or super().allow_migrate_model(
-            connection_alias, model
-        )
+        if connection_alias in replicated_aliases() and connection_alias != KEYS_ALIAS:
+            return True
+        return super().allow_migrate_model(connection_alias, model)
 
 
 class Migration(migrations.Migration):
@@ -60,6 +61,7 @@ class Migration(migrations.Migration):
                 ('tag', models.TextField(verbose_name='tag')),
                 ('holder', models.TextField(blank=True, verbose_name='worker')),
                 ('deaths', models.SmallIntegerField(default=0, verbose_name='workers lost')),
+                ('redelivered', models.BooleanField(default=False)),
                 ('error', models.TextField(blank=True, verbose_name='error')),
                 ('expires_ms', models.BigIntegerField(blank=True, null=True, verbose_name='expires')),
                 ('payload', models.TextField(verbose_name='message')),

@@ -45,6 +45,7 @@ from raftdjango.node.members.successor import survey
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.adopt_in_place import make_cluster_database
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.history.terms import TASK_TABLES
 from raftdjango.ops.recover import (
     BUSY_TIMEOUT_S,
     PROBE_TIMEOUT_S,
@@ -64,7 +65,7 @@ if TYPE_CHECKING:
 
 KEPT = "before-clone"
 INTERRUPTED = "raftctl clone was interrupted on this machine, or restore --all was. Run it again."
-UNDER_WAY = (LockPlace._meta.db_table, "raft_outbox")
+UNDER_WAY = (LockPlace._meta.db_table, *TASK_TABLES)
 """The tables of locks that the other site's processes hold, and of tasks that it sends itself."""
 
 

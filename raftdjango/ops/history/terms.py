@@ -8,7 +8,8 @@ from raftdjango.shards.databases import KEYS_TABLE
 from raftdjango.storage.tables import FILES, PIECES, UNUSED
 
 OUTBOX = "raft_outbox"
-BOOKKEEPING = frozenset({PIECES, UNUSED, OUTBOX, "raft_named_lock", "raft_lock_place"})
+TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
+BOOKKEEPING = frozenset({PIECES, UNUSED, *TASK_TABLES, "raft_named_lock", "raft_lock_place"})
 """Their rows come and go all day. Bringing them back would send a task twice, or block a lock."""
 
 

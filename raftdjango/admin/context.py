@@ -129,7 +129,8 @@ def _alarm(alarm: Alarm, actions: Sequence[Action]) -> dict[str, Any]:
         for action in _on(alarm.machine or "", actions)
         if alarm.state and alarm.state == action.offer.button.remedy_for
     ]
-    return {**alarm._asdict(), "actions": [each for each in remedies if each.aliases]}
+    buttons = [each for each in remedies if each.aliases]
+    return {**alarm._asdict(), "manual": alarm.manual, "actions": buttons}
 
 
 def _member(machine: Machine, actions: Sequence[Action], now: datetime) -> dict[str, Any]:

@@ -4,8 +4,8 @@ The checks report all mistakes at once, each with a hint, and never raise. So th
 through `LenientSettings`, not through `conf.get_settings()`, which raises at the first mistake.
 
 Each id has a row in docs/ref/checks.md and is never reused. E001-E019 are for settings, E021-E039
-for databases, E041-E059 for security, E061-E079 for requests and E091-E099 for Django itself;
-warnings have the same ranges.
+for databases, E041-E059 for security and production, E061-E079 for requests and E091-E099 for
+Django itself; warnings have the same ranges.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from raftdjango.checks.dbbackup import check_dbbackup
 from raftdjango.checks.django_internals import check_django
 from raftdjango.checks.folders import check_folders
 from raftdjango.checks.middleware import check_middleware
+from raftdjango.checks.production import check_production
 from raftdjango.checks.security import check_deployment, check_secret
 from raftdjango.checks.settings import check_settings
 from raftdjango.checks.sharded_admin import check_sharded_admin
@@ -32,6 +33,7 @@ __all__ = [
     "check_folders",
     "check_left_tables",
     "check_middleware",
+    "check_production",
     "check_secret",
     "check_settings",
     "check_sharded_admin",

@@ -46,7 +46,7 @@ def check_middleware(
 
 
 def _retry_is_last(names: list[str]) -> list[CheckMessage]:
-    position = _position(names, RetryMiddleware)
+    position = position_of(names, RetryMiddleware)
     if position is None or not (after := names[position + 1 :]):
         return []
     return [
@@ -61,7 +61,7 @@ def _retry_is_last(names: list[str]) -> list[CheckMessage]:
 
 
 def _read_your_writes_is_first(names: list[str]) -> list[CheckMessage]:
-    position = _position(names, ReadYourWritesMiddleware)
+    position = position_of(names, ReadYourWritesMiddleware)
     if position is None:
         return []
     may_use_database = (
@@ -80,7 +80,7 @@ def _read_your_writes_is_first(names: list[str]) -> list[CheckMessage]:
     ]
 
 
-def _position(names: list[str], kind: type) -> int | None:
+def position_of(names: list[str], kind: type) -> int | None:
     """Return the position of a middleware class or of a subclass in `names`, or None."""
     for position, name in enumerate(names):
         try:

@@ -1,7 +1,7 @@
 """What can be wrong with a database on a node, what each problem blocks, and what to do about it.
 
 `Kind` is the whole policy. The part that notices a problem only describes it, and whoever wants to
-use the database asks `Problems.blocking`.
+use the database asks `Problems.blocking`. Each kind has an entry in docs/troubleshooting.md.
 """
 
 # ruff: noqa: PIE796 - `Kind` numbers its members itself
@@ -175,6 +175,11 @@ class Problems:
 @cache
 def _kinds_that_block(blocked: Blocks) -> tuple[Kind, ...]:
     return tuple(kind for kind in Kind if kind.blocks & blocked or kind.blocks is blocked)
+
+
+def manual_entry(code: str) -> str:
+    """Return where the manual explains the problem with this code. A member of 0.3 tells none."""
+    return f"docs/troubleshooting.md#{code}".removesuffix("#")
 
 
 def sentence(text: object) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, manual_entry
 from raftdjango.node.status.summary import LOST, Cause, gravity, listed
 from raftdjango.ops.status import remarks
 from raftdjango.wire.status import Health, MemberState
@@ -50,6 +50,11 @@ class Alarm(NamedTuple):
     """The machine's state, if this is the reason for it and a remedy for that state is safe."""
     scope: str = ""
     """A sentence that names the databases, unless these words hold for all."""
+
+    @property
+    def manual(self) -> str:
+        """The entry of the manual that explains it."""
+        return manual_entry(self.code)
 
 
 class Machine(NamedTuple):

@@ -7,7 +7,7 @@ member whose database is closed.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,6 +44,8 @@ class MemberProblem(TypedDict):
 
 class ClusterProblem(MemberProblem):
     member: str | None
+    manual: NotRequired[str]
+    """The entry of the manual that explains it. A node of 0.3 lacks the key."""
 
 
 class HealthStatus(TypedDict):

@@ -1,4 +1,4 @@
-"""Encrypts a cluster's traffic with the very blocks and commands of docs/deployment.md.
+"""Encrypts a cluster's traffic with the very blocks and commands of docs/security.md.
 
 Only addresses, paths and the node's name are replaced in them.
 """
@@ -60,7 +60,7 @@ ARGUMENTS = {
 
 def section() -> str:
     """Return the manual's section on TLS."""
-    text = (ROOT / "docs" / "deployment.md").read_text()
+    text = (ROOT / "docs" / "security.md").read_text()
     return text.split("\n## TLS\n")[1].split("\n## ")[0]
 
 

@@ -71,7 +71,7 @@ def manage(cluster: Cluster, name: str, *arguments: str, code: int = 0) -> str:
 
 
 def follow(heading: str, cluster: Cluster) -> None:
-    block = re.search(rf"^## {heading}\n.*?^```sh\n# (.*?)\n(.*?)^```", PAGE, re.M | re.DOTALL)
+    block = re.search(rf"^### {heading}\n.*?^```sh\n# (.*?)\n(.*?)^```", PAGE, re.M | re.DOTALL)
     for name in {"On one machine": ["n2"], "On each machine": ["n3", "n2", "n1"]}[block[1]]:
         for line in block[2].splitlines():
             match line.split():

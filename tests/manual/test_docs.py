@@ -13,6 +13,9 @@ import pytest
 
 from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
+from raftdjango.node.problems import Kind, manual_entry
+from raftdjango.node.status.summary import Cause
+from raftdjango.ops.status import remarks
 from raftdjango.ops.verbs import BY_VERB
 from raftdjango.ops.verbs.operation import Dialog
 
@@ -78,6 +81,31 @@ def test_every_url() -> None:
     served = {"/" + str(each.pattern).replace("<str:", "<") for each in urlpatterns}
     text = (DOCS / "ref/urls.md").read_text()
     assert set(re.findall(r"^\| `(?:GET|POST) ([^`]+)` \|", text, re.MULTILINE)) == served
+
+
+def test_every_problem_has_an_entry_in_troubleshooting() -> None:
+    notes = ["local", *re.findall(r'found\["(\w+)"\]', inspect.getsource(remarks))]
+    codes = [each.name.lower() for each in (*Kind, *Cause)] + notes
+    page = manual_entry("")
+    entries = re.findall(r"^(<a .+)\n\n### ", (ROOT / page).read_text(), re.MULTILINE)
+    named = [f"{page}#{name}" for name in re.findall(r'<a name="(\w+)"></a>', "".join(entries))]
+    assert sorted(named) == sorted(map(manual_entry, codes))
+
+
+def test_no_page_outside_the_reference_is_long() -> None:
+    """Words are counted as `wc -w` does, with code and the bars of tables."""
+    listed = re.search(r":caption: Reference\n(.*?)```", (DOCS / "index.md").read_text(), re.DOTALL)
+    reference = {DOCS / f"{name}.md" for name in listed[1].split()}
+    words = {page: len(page.read_text().split()) for page in PAGES if page not in reference}
+    assert {page.name: count for page, count in words.items() if count > 2500} == {}
+    assert words[DOCS / "deployment.md"] <= 1500
+
+
+def test_the_pages_that_the_code_names_exist() -> None:
+    files = [file for kind in ("py", "proto", "yml") for file in ROOT.glob(f"raft*/**/*.{kind}")]
+    named = {page for file in files for page in re.findall(r"docs/[\w/-]+\.md", file.read_text())}
+    assert "docs/archive.md" in named
+    assert [page for page in named if not (ROOT / page).exists()] == []
 
 
 def prose(page: Path) -> str:

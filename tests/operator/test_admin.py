@@ -115,6 +115,9 @@ class PageTests(OperatorTestCase):
         assert sorted(order, key=text.index) == order
         assert text.count("n2 is down.") == 1
 
+    def test_an_alarm_names_its_entry_of_the_manual(self) -> None:
+        assert "docs/troubleshooting.md#down" in self.page(status(member("n2", state="down")))
+
     def test_the_facts_of_a_member(self) -> None:
         sizes = {"database_bytes": 5 << 20, "log_bytes": 32 << 20, "free_bytes": 0}
         since = time.time() - 600  # noqa: TID251

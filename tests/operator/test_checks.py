@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.core.checks import CheckMessage, Error
@@ -17,6 +18,7 @@ from django.test import override_settings
 from django.test.utils import isolate_apps
 
 from raftdjango import checks, conf
+from raftdjango.checks import production
 from raftdjango.files import permissions
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
@@ -282,8 +284,6 @@ class TestDatabases:
 
     @staticmethod
     def messages_about(shown: list[Any]) -> list[CheckMessage]:
-        from unittest import mock
-
         with mock.patch("raftdjango.checks.databases.apps.get_models", return_value=shown):
             return checks.check_databases()
 
@@ -306,6 +306,42 @@ class TestDeployment:
     )
     def test_deploy_checks_warn_of_risky_settings(self, raft: Any, expected: set[str]) -> None:
         assert set(found(raft, deploy=True)) == expected
+
+    @pytest.mark.parametrize(
+        ("raft", "middleware", "expected"),
+        [
+            ({}, [], "W051 W052 W053"),
+            ({"NODES": PEERS}, [], "W051 W052 W053 W054"),
+            ({"NODES": PEERS, "ARCHIVE": "/a"}, ["ClusterErrorMiddleware"], "W052 W054"),
+            ({"NODES": PEERS, "MONITORING_TOKEN": "t"}, ["ReadYourWritesMiddleware"], "W051 W053"),
+        ],
+    )
+    def test_the_missing_steps_of_the_way_to_production(
+        self, raft: Any, middleware: list[str], expected: str, settings: Any
+    ) -> None:
+        settings.MIDDLEWARE = [f"raftdjango.middleware.{name}" for name in middleware]
+        with override_settings(RAFTDJANGO=raft), mock.patch.object(production, "apps"):
+            assert " ".join(str(each.id)[-4:] for each in checks.check_production()) == expected
+
+    @pytest.mark.parametrize(
+        ("backend", "warns"),
+        [("FileSystemStorage", True), ("InMemoryStorage", False), ("Missing", False)],
+    )
+    def test_uploads_that_only_one_machine_has(
+        self, backend: str, warns: bool, settings: Any
+    ) -> None:
+        settings.STORAGES = {"default": {"BACKEND": f"django.core.files.storage.{backend}"}}
+        with isolate_apps("raftdjango") as apps, mock.patch.object(production, "apps", apps):
+
+            class Invoice(models.Model):
+                pdf = models.FileField()
+
+                class Meta:
+                    app_label = "raftdjango"
+
+            with override_settings(RAFTDJANGO={"NODES": PEERS}):
+                last = checks.check_production()[-1]
+        assert ("The files of raftdjango.Invoice.pdf are" in last.msg) == warns
 
     def test_deploy_checks_warn_of_debug(self, settings: Any) -> None:
         settings.DEBUG = True

@@ -69,12 +69,13 @@ def test_check_fails_unless_all_databases_are_healthy() -> None:
 
 def test_table_shows_all_facts() -> None:
     with raftnode_says(LEADER_STATUS):
-        down, behind, _, *lines = raftctl("status", "--database=default").splitlines()
+        down, behind, manual, _, *lines = raftctl("status", "--database=default").splitlines()
     assert down == (
         "Degraded: n3 is down. Start its raftnode. If the machine is gone for good: manage.py "
         "raftctl replace n3."
     )
     assert behind.startswith("n2 is behind.")
+    assert manual == "In the manual: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
     assert lines[0] == "cluster 5f0c7d1e9a, group default"
     assert lines[1] == "asked n1, leader in term 7; leader: n1"
     assert lines[2] == "commit index 123,456, applied index 123,450"
@@ -92,7 +93,16 @@ def test_table_shows_all_facts() -> None:
 
 def test_a_member_that_holds_up_the_log_is_named() -> None:
     with raftnode_says(LEADER_STATUS | {"log_held_up_by": ["n3"]}):
-        assert "The log is long, since part of it is kept for n3" in raftctl("status")
+        text = raftctl("status")
+    assert "The log is long, since part of it is kept for n3" in text
+    assert "docs/troubleshooting.md#log\n" in text
+
+
+def test_each_problem_in_the_json_names_its_entry_of_the_manual() -> None:
+    with raftnode_says(LEADER_STATUS):
+        down, behind = json.loads(raftctl("status", "--json"))["health"]["problems"]
+    assert down["manual"] == "docs/troubleshooting.md#down"
+    assert behind["manual"] == "docs/troubleshooting.md#behind"
 
 
 def test_little_free_space_is_shown() -> None:

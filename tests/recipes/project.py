@@ -14,10 +14,7 @@ SECRET_KEY = "only for the tests"
 ALLOWED_HOSTS = ["*"]
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes"]
 INSTALLED_APPS += ["rest_framework", "raftdjango", "shop"]
-MIDDLEWARE = [
-    "raftdjango.middleware.ClusterErrorMiddleware",
-    "raftdjango.middleware.ReadYourWritesMiddleware",
-]
+MIDDLEWARE = []
 ROOT_URLCONF = "mysite.urls"
 WSGI_APPLICATION = "mysite.wsgi.application"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"

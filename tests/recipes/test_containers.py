@@ -19,7 +19,6 @@ from tests.recipes.project import await_archived, write_project
 from tests.waiting import TIMEOUT_S, wait_until
 
 SECRET = "what-the-nodes-of-the-tests-sign-with"
-ARCHIVE = 'RAFTDJANGO["ARCHIVE"]'
 
 
 def manifests(page: Page) -> dict[tuple[str, str], Any]:
@@ -68,7 +67,7 @@ def test_what_only_kubernetes_would_notice() -> None:
 
 def test_no_block_is_left_out() -> None:
     page = Page("containers.md")
-    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO |=", "# mysite.yaml", ARCHIVE):
+    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO |=", "# mysite.yaml"):
         page.take(mark)
     assert not page.untaken, "the page has a block that the tests below do not run"
 
@@ -127,7 +126,7 @@ class Compose:
 @pytest.mark.slow
 def test_compose(network: Network) -> None:
     page = Page("containers.md")
-    write_project(network.project, Page("deployment.md").take("DATABASES = {") + page.take(ARCHIVE))
+    write_project(network.project, Page("deployment.md").take("DATABASES = {"))
     share_folders(network)
     hosts = [Compose(page, each, f"n{n}") for n, each in enumerate(network.machines, 1)]
     first = hosts[0]
@@ -212,7 +211,7 @@ def await_ready(*pods: Pod) -> None:
 def test_kubernetes(network: Network) -> None:
     page = Page("containers.md")
     settings = Page("deployment.md").take("DATABASES = {") + page.take("RAFTDJANGO |=")
-    write_project(network.project, settings + page.take(ARCHIVE))
+    write_project(network.project, settings)
     share_folders(network)
     nodes = manifests(page)["StatefulSet", "mysite"]
     pods = [Pod(network, nodes["template"]["spec"], n) for n in range(nodes["replicas"])]

@@ -1,4 +1,4 @@
-"""A project is deployed as docs/deployment.md says, from `raftctl systemd` to the load balancer."""
+"""A project is deployed by the checklist of docs/deployment.md, and restored as docs/backups.md says."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.harness import encryption
+from tests.ops.databases import rows
 from tests.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service
 from tests.recipes.page import Page
 from tests.recipes.project import await_archived, write_project
@@ -19,7 +19,6 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.cluster
 
 SITE = f"http://{OUTSIDE}/"
-ARCHIVE = 'RAFTDJANGO["ARCHIVE"] = "/archive"\n'
 ANYWHERE = [HOME, f"{HOME}/data", "/archive", "/backup", "/tmp"]
 
 
@@ -49,8 +48,7 @@ def install_units(page: Page, network: Network) -> None:
     """Run `raftctl systemd` on one machine, and on each what it prints, except `systemctl`."""
     (network.project / ".venv/bin").mkdir(parents=True)
     (network.project / ".venv/bin/activate").write_text(f"PATH={PATH}\n")
-    command = page.command("python manage.py raftctl systemd ")
-    printed = network.machines[0].run(command, Sandbox(writable=ANYWHERE))
+    printed = network.machines[0].run(page.take("raftctl systemd"), Sandbox(writable=ANYWHERE))
     script = "\n".join(re.findall(r"^    (?!systemctl)(.*)$", printed, re.MULTILINE))
     for number, machine in enumerate(network.machines, 1):
         machine.path("/etc/systemd/system").mkdir(parents=True)
@@ -90,40 +88,52 @@ def await_raftnodes(network: Network, raftnodes: list[Service], scheme: str = "h
 
 
 @pytest.mark.needs("haproxy")
-def test_every_block_of_the_page(network: Network) -> None:
+def test_the_way_to_production(network: Network) -> None:
     page, (first, second, _) = Page("deployment.md"), network.machines
-    write_project(network.project, page.take("DATABASES = {") + ARCHIVE)
-    balancer, backup_database = page.take("frontend mysite"), page.take('DATABASES["backup"]')
-    # tests/cluster/test_proxies.py runs those of the section on TLS.
-    assert page.untaken == encryption.blocks(), "the page has a block that no test runs"
-
+    write_project(network.project, page.take("DATABASES = {"))
     install_units(page, network)
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
-    haproxy = start_load_balancer(network, balancer)
+    haproxy = start_load_balancer(network, balancer := page.take("frontend mysite"))
     await_raftnodes(network, raftnodes)
-    shell(page, first, "python manage.py migrate")
+    check, status = page.take("check --deploy").splitlines()
+    assert re.findall(r"\(raftdjango\.(\w+)\)", shell(page, first, check)) == ["W041"]
+    shell(page, first, f"until {status}; do :; done")
+    shell(page, first, page.take("py migrate"))
     webs = [start_unit(machine, "web") for machine in network.machines]
     await_site(network, {"n1", "n2", "n3"}, [])
 
     assert network.request(SITE, name="kept")[0] == 200
     await_site(network, {"n1", "n2", "n3"}, ["kept"])
-    shell(page, second, page.command("python manage.py raftctl backup /"))
     await_archived("kept", second, partial(shell, page, second))
+    # The line for cron has to set up its environment by itself.
+    nightly = page.take("/etc/cron.d").splitlines()[1].split(maxsplit=6)[-1].replace(r"\%", "%")
+    second.run(nightly, Sandbox(writable=ANYWHERE))
+    shell(page, second, page.take("rehearsal"))
+    (backup,) = second.path("/backup").glob("*/default.sqlite3")
+    for file in (backup, second.path("/backup/rehearsal.sqlite3")):
+        assert rows(file, "SELECT name FROM shop_order") == [("kept",)]
+    assert not page.untaken, "the page has a block that this test does not run"
+
+    backups = Page("backups.md")
+    shutil.copy(
+        backup, second.path(backups.command("python manage.py raftctl backup /").split()[-1])
+    )
     assert network.request(SITE, name="undone")[0] == 200
-    restore, bring_back = page.commands("python manage.py raftctl restore ")
+    restore, bring_back = backups.commands("python manage.py raftctl restore ")
     shell(page, second, f"{restore} --yes --timeout 60")
     await_site(network, {"n1", "n2", "n3"}, ["kept"])
 
     with (network.project / "mysite/settings.py").open("a") as settings:
-        settings.write(backup_database)
+        settings.write(backups.take('DATABASES["backup"]'))
     delete = "python manage.py shell -c 'assert Order.objects.all().delete()[0] == 1'"
     shell(page, second, delete, f"{bring_back} --yes --timeout 60")
-    rows = [page.command(f"python manage.py {name} ") for name in ("dumpdata", "loaddata")]
-    assert "Installed 1 object" in shell(page, second, delete, *rows)
+    loading = [backups.command(f"python manage.py {name} ") for name in ("dumpdata", "loaddata")]
+    assert "Installed 1 object" in shell(page, second, delete, *loading)
 
     # The load balancer leaves out a machine without a raftnode, and keeps the last one.
     assert "Traceback" not in raftnodes[2].stop()
     await_site(network, {"n1", "n2"}, ["kept"])
+    shell(page, first, f"while {status}; do :; done")
     assert "Traceback" not in webs[1].stop() + raftnodes[1].stop()
     ready = f"http://{first.address}:7001/raft/v1/health/ready"
     raftnodes[0].wait_for(lambda: network.request(ready)[0] == 503, "the loss of the leader")
@@ -142,7 +152,8 @@ def test_every_block_of_the_page(network: Network) -> None:
 @pytest.mark.needs("haproxy", "redis-server")
 def test_with_tls_and_celery(network: Network) -> None:
     page, first = Page("deployment.md"), network.machines[0]
-    write_project(network.project, page.take("DATABASES = {") + page.take("CA_FILE"), celery=True)
+    settings = page.take("DATABASES = {") + Page("security.md").take("CA_FILE")
+    write_project(network.project, settings, celery=True)
     install_units(page, network)
     shell(page, first, "python manage.py raftcerts tls")
     for machine in (network.outside, *network.machines):

@@ -10,7 +10,7 @@ from enum import StrEnum, auto
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.node.problems import DIFFERING, Kind, sentence
+from raftdjango.node.problems import DIFFERING, Kind, manual_entry, sentence
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
@@ -113,6 +113,8 @@ def of_replica(node: str, not_ready_reason: str, source: str) -> HealthStatus:
 def _health(
     state: Health, survives: int, problems: list[ClusterProblem], summary: str = ""
 ) -> HealthStatus:
+    for problem in problems:
+        problem["manual"] = manual_entry(problem["code"])
     if problems:
         first = problems[0]
         summary = f"{state.capitalize()}: {first['text']} {first['next_step']}".rstrip()

@@ -47,6 +47,8 @@ def format_site(site: Site, style: Style, *, lists_all: bool) -> str:
     verdict, *alarms = verdict_lines(site)
     lines = [paint.get(site.state, style.ERROR)(verdict), *map(style.WARNING, alarms)]
     lines += [style.WARNING(_line(note)) for note in site.notes]
+    if entries := dict.fromkeys(each.manual for each in (*site.alarms, *site.notes)):
+        lines.append(f"In the manual: {', '.join(entries)}")
     alias, status, *_ = site.databases[0]
     is_single = len(site.databases) == 1 and not lists_all
     if is_single and status["members"]:  # A closed database has none, nor has a lone replica.

@@ -7,7 +7,7 @@ member whose database is closed.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, NotRequired, TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,7 +44,7 @@ class MemberProblem(TypedDict):
 
 class ClusterProblem(MemberProblem):
     member: str | None
-    manual: NotRequired[str]
+    manual: str
     """The entry of the manual that explains it. A node of 0.3 lacks the key."""
 
 

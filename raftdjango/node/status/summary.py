@@ -113,8 +113,6 @@ def of_replica(node: str, not_ready_reason: str, source: str) -> HealthStatus:
 def _health(
     state: Health, survives: int, problems: list[ClusterProblem], summary: str = ""
 ) -> HealthStatus:
-    for problem in problems:
-        problem["manual"] = manual_entry(problem["code"])
     if problems:
         first = problems[0]
         summary = f"{state.capitalize()}: {first['text']} {first['next_step']}".rstrip()
@@ -124,11 +122,11 @@ def _health(
 def _problem(
     cause: Cause | Kind, member: str | None, text: str, next_step: str = ""
 ) -> ClusterProblem:
-    return {"member": member, "code": cause.name.lower(), "text": text, "next_step": next_step}
+    return _reported(member, {"code": cause.name.lower(), "text": text, "next_step": next_step})
 
 
-def _reported(member: str, problem: MemberProblem) -> ClusterProblem:
-    return {"member": member, **problem}
+def _reported(member: str | None, problem: MemberProblem) -> ClusterProblem:
+    return {"member": member, **problem, "manual": manual_entry(problem["code"])}
 
 
 def _has(member: MemberStatus, kind: Kind) -> bool:

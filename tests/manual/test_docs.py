@@ -157,7 +157,8 @@ def test_names_of_the_code_exist(page: Path) -> None:
                 f"{name} ({file})"
             )
     for place in re.findall(r"`((?:\w+/)+(?:\w+\.(?:py|proto))?)`", text):
-        assert source(place).exists(), place
+        # `mysite` is the reader's project.
+        assert place.startswith("mysite/") or source(place).exists(), place
 
 
 def source(place: str) -> Path:

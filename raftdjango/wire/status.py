@@ -44,6 +44,8 @@ class MemberProblem(TypedDict):
 
 class ClusterProblem(MemberProblem):
     member: str | None
+    manual: str
+    """The entry of the manual that explains it. A node of 0.3 lacks the key."""
 
 
 class HealthStatus(TypedDict):

@@ -10,7 +10,7 @@ from enum import StrEnum, auto
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.node.problems import DIFFERING, Kind, sentence
+from raftdjango.node.problems import DIFFERING, Kind, manual_entry, sentence
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
@@ -122,11 +122,11 @@ def _health(
 def _problem(
     cause: Cause | Kind, member: str | None, text: str, next_step: str = ""
 ) -> ClusterProblem:
-    return {"member": member, "code": cause.name.lower(), "text": text, "next_step": next_step}
+    return _reported(member, {"code": cause.name.lower(), "text": text, "next_step": next_step})
 
 
-def _reported(member: str, problem: MemberProblem) -> ClusterProblem:
-    return {"member": member, **problem}
+def _reported(member: str | None, problem: MemberProblem) -> ClusterProblem:
+    return {"member": member, **problem, "manual": manual_entry(problem["code"])}
 
 
 def _has(member: MemberStatus, kind: Kind) -> bool:

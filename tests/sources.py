@@ -5,6 +5,7 @@ pip fetches them into a cache outside the repository when they are missing.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import shutil
 import subprocess
@@ -42,6 +43,18 @@ def installed(folder: Path, needs: Sequence[str] = ()) -> Path:
             # pip builds in the sources, which another process may be installing too.
             copy, made = shutil.copytree(folder, f"{temporary}/sources"), Path(temporary, "made")
             _pip("install", "--no-deps", "--target", str(made), copy, *needs)
+            _publish(made, target)
+    return target
+
+
+def libraries(requirements: Path) -> Path:
+    """Install what a file of requirements names, for this Python, and return where."""
+    digest = hashlib.sha256(requirements.read_bytes()).hexdigest()[:12]
+    target = CACHE / "installed" / f"{requirements.stem}-{digest}-{sys.implementation.cache_tag}"
+    if not target.exists():
+        with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
+            made = Path(temporary, "made")
+            _pip("install", "--target", str(made), "--requirement", str(requirements))
             _publish(made, target)
     return target
 

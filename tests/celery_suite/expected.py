@@ -1,0 +1,35 @@
+"""Which of Celery's tests run, and which of them may end otherwise than with Redis."""
+
+from __future__ import annotations
+
+DATABASES = ("default", "second", "third")
+"""The tests mostly wait, so they run in parts side by side. Each part has its queues in one of these."""
+PART_VARIABLE = "CELERY_SUITE_PART"
+
+ALL = ("test_canvas.py", "test_tasks.py", "test_group_chains.py")
+
+BRIEF = (
+    "test_canvas.py::test_chain::test_simple_chain",
+    "test_canvas.py::test_chain::test_complex_chain",
+    "test_canvas.py::test_chain::test_chain_on_error",
+    "test_canvas.py::test_chain::test_second_order_replace",
+    "test_canvas.py::test_group::test_nested_group",
+    "test_canvas.py::test_chord::test_group_chain",
+    "test_canvas.py::test_chord::test_nested_group_chain",
+    "test_canvas.py::test_chord::test_priority",
+    "test_canvas.py::test_chord::test_error_propagates_to_chord_from_simple",
+    "test_tasks.py::test_tasks::test_basic_task",
+    "test_tasks.py::test_tasks::test_properties",
+    "test_tasks.py::test_tasks::test_reject_with_requeue_redelivers_and_succeeds",
+    "test_tasks.py::test_tasks::test_reject_without_requeue_stores_failure",
+    "test_tasks.py::test_tasks::test_task_retried_headers",
+    "test_tasks.py::test_tasks::test_task_retried_priority",
+)
+"""The part for CI. These wait for results, and assert nothing about what happens how soon."""
+
+DIFFERENCES = {
+    "test_canvas.py::test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
+        "It is for RabbitMQ, and skips itself only if the broker's URL begins with 'redis'. It "
+        "puts a Signal object into the properties of a message, which JSON cannot carry."
+    ),
+}

@@ -1,12 +1,14 @@
 """Renders the status of a node's groups in Prometheus' text format.
 
-The metrics only repeat the status. What the status does not know has no sample.
+The metrics repeat the status, and what it does not know has no sample. Only the certificate and the
+queues of tasks have sources of their own.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 from itertools import accumulate
+from operator import attrgetter
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from raftdjango.wire.status import Health, MemberState
@@ -14,6 +16,7 @@ from raftdjango.wire.status import Health, MemberState
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
+    from raftdjango.ops.queues import Queue
     from raftdjango.wire.status import CountsStatus, Histogram, MemberStatus, Status
 
 T = TypeVar("T")
@@ -360,6 +363,14 @@ CERTIFICATE = Metric(
     lambda status: (),  # No group's status has it: see `of_certificate`.
     "For how long this node's certificate is still valid; 0 if peers would refuse it.",
 )
+QUEUES: dict[Metric, Callable[[Queue], float]] = {
+    Metric(f"queue_{name}", lambda status: (), text): read
+    for name, read, text in (
+        ("depth", attrgetter("depth"), "Tasks of a queue that are due and have not begun."),
+        ("age_seconds", attrgetter("age_s"), "For how long the oldest of them has been due."),
+        ("aside", attrgetter("aside"), "Tasks of a queue that were put aside."),
+    )
+}
 
 
 def exposition(groups: Mapping[str, Status], *, deprecated: bool = True) -> str:
@@ -378,6 +389,17 @@ def exposition(groups: Mapping[str, Status], *, deprecated: bool = True) -> str:
 def of_certificate(seconds_left: int) -> str:
     """Return the lines for a node that speaks TLS."""
     return _family(CERTIFICATE, [("", {}, seconds_left)])
+
+
+def of_queues(groups: Mapping[str, list[Queue]]) -> str:
+    """Return the lines for the queues of Celery's broker. An empty queue has none."""
+    queues = [(group, queue) for group, each in groups.items() for queue in each]
+    return "".join(
+        _family(
+            metric, [("", {"group": group, "queue": it.name}, read(it)) for group, it in queues]
+        )
+        for metric, read in QUEUES.items()
+    )
 
 
 def _family(metric: Metric, samples: Iterable[Sample]) -> str:

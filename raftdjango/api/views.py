@@ -34,6 +34,7 @@ from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER,
 from raftdjango.node.link.http.server import REQUEST_KEY, Switching
 from raftdjango.node.link.roster import PeerRefused
 from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
+from raftdjango.ops.queues import queues_by_group
 from raftdjango.wire.peer_pb2 import Batch
 
 if TYPE_CHECKING:
@@ -245,7 +246,10 @@ class MetricsView(EndpointView):
     def get(self, request: Request) -> Response:
         """Respond in Prometheus' text format 0.0.4."""
         deprecated = request.query_params.get("deprecated") != "no"
-        text = metrics.exposition(self.status_by_group(), deprecated=deprecated)
+        groups = self.status_by_group()
+        text = metrics.exposition(groups, deprecated=deprecated)
+        ready = [group for group, status in groups.items() if status.get("ready")]
+        text += metrics.of_queues(queues_by_group(ready))
         if (certificate := self.server.certificate) is not None:
             self.server.on_loop(certificate.context)  # This reads a renewed certificate.
             text += metrics.of_certificate(certificate.validity().seconds_left())

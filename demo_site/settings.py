@@ -44,10 +44,7 @@ _replicated = "raftdjango.backends.sqlite3"
 _engine = os.environ.get("DEMO_ENGINE") or _replicated
 
 DATABASES = {"default": {"ENGINE": _engine, "NAME": _folder / "db.sqlite3"}}  # replicated
-SILENCED_SYSTEM_CHECKS = [
-    "raftdjango.W021",  # `manage.py demo` makes the folder
-    "raftdjango.W081",  # a demo may lose tasks
-]
+SILENCED_SYSTEM_CHECKS = ["raftdjango.W021"]  # `manage.py demo` makes the folder
 RAFTDJANGO = {  # replicated
     "NODE_ID": _node_id,
     "NODES": {node_id: _layout.raft_url(node_id) for node_id in _layout.node_ids},
@@ -89,14 +86,9 @@ LOGIN_URL = "login"
 LOGIN_REDIRECT_URL = "booking:events"
 LOGOUT_REDIRECT_URL = "booking:events"
 
-# Each node runs a Celery scheduler and a worker. Their shared broker is a folder.
-CELERY_BROKER_URL = "filesystem://localhost"
-CELERY_BROKER_TRANSPORT = "demo_site.celery:Transport"
-CELERY_BROKER_TRANSPORT_OPTIONS = {
-    "data_folder_in": str(demo_folder() / "tasks"),
-    "data_folder_out": str(demo_folder() / "tasks"),
-    "control_folder": str(demo_folder() / "tasks" / "control"),
-}
+# Each node runs a Celery scheduler and a worker, and the cluster is their broker.
+CELERY_BROKER_URL = "raftdjango://" if _engine == _replicated else "memory://"
+CELERY_TASK_ACKS_LATE = CELERY_TASK_REJECT_ON_WORKER_LOST = True
 CELERY_BEAT_SCHEDULER = "raftdjango.celery.Scheduler"
 CELERY_BEAT_SCHEDULE = {
     "give unpaid seats back": {

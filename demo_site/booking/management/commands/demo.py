@@ -196,6 +196,7 @@ class Command(BaseCommand):
             lines.append(f"  {node_id}   site {site}   raftnode {raft}   DNS port {dns}")
         lines.append(f"  The cluster's page: {layout.site_url('n1')}admin/raftdjango/cluster/")
         lines.append(f"  Tasks: {layout.site_url('n1')}admin/django_celery_beat/periodictask/")
+        lines.append(f"  Queues: {layout.site_url('n1')}admin/raftdjango_celery/queuedtask/")
         lines.append("  Keys, services, measurements and files: see docs/examples.md")
         self.stdout.write("\n".join([*lines, ""]))
 

@@ -28,7 +28,6 @@ class Command(BaseCommand):
         node_id = get_settings().node_id
         node_folder = demo_folder() / node_id
         register_site(node_folder, WORKER_FILE)
-        (demo_folder() / "tasks" / "control").mkdir(parents=True, exist_ok=True)
         scheduler = EmbeddedService(app, thread=True, scheduler_cls=app.conf.beat_scheduler)
         scheduler.start()
         try:

@@ -1,10 +1,10 @@
-"""Let two hours of due times pass in two minutes, while processes and the broker are killed.
+"""Let two hours of due times pass in two minutes, while processes and machines are killed.
 
     python -m tests.tasks.two_hours --minutes 120 --speed 60 --seed 1
 
-Scheduler, worker, broker and leader are killed in turn. This file computes the due times
-independently of raftdjango. Each has to be sent, and to run unless Redis loses it in a kill. A task
-that was sent or run twice must have the same id both times.
+The cluster is the broker. The scheduler, a worker, a whole machine and the leader's raftnode are
+killed in turn. This file computes the due times independently of raftdjango, and the task of each
+has to run. A task that was sent or run twice must have the same id both times.
 """
 
 from __future__ import annotations
@@ -15,12 +15,11 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from tests.tasks.brokers import Redis
+from tests.tasks.brokers import Itself
 from tests.tasks.machines import Machines
 from tests.waiting import wait_until
 
@@ -30,6 +29,10 @@ PAUSE_S = 2.0
 """What was killed is away for so long, in real time."""
 BETWEEN_S = 6.0
 """From one kill to the next, about."""
+OPTIONS = {
+    "beat": ("--scheduler", "tests.tasks.shop.fast.FastScheduler"),
+    "worker": ("--include", "tests.tasks.shop.lingering"),
+}
 
 
 @dataclass
@@ -62,12 +65,12 @@ def accelerated(
     machines.call(machines.names[0], "schedule", EVERY_S, begin.isoformat())
     # Now, not when the tasks were written: all of them are still to come.
     machines.fast = {"begin": begin.isoformat(), "speed": speed}
-    machines.run("beat", options=("--scheduler", "tests.tasks.shop.fast.FastScheduler"))
+    machines.run("beat", options=OPTIONS["beat"])
     killed: Counter[str] = Counter()
     finish = time.monotonic() + (end - begin).total_seconds() / speed
     machines.active()
     while time.monotonic() < finish:
-        for what in ("scheduler", "worker", "broker", "leader"):
+        for what in ("scheduler", "worker", "machine", "leader"):
             time.sleep(between_s * rng.uniform(0.8, 1.2))
             if time.monotonic() >= finish:
                 break
@@ -93,7 +96,7 @@ def accelerated(
 
     try:
         wait_until(lambda: len(published()) == len(expected), "the last due times")
-        wait_until(lambda: len(ran()) == len(expected), "the last tasks", timeout_s=45)
+        wait_until(lambda: len(ran()) == len(expected), "the last tasks")
     except AssertionError:
         print("missed:", sorted(expected - set(ran()), key=str)[:20])
     ids = {
@@ -125,25 +128,19 @@ def first(name: str, begin: datetime) -> datetime:
 
 def kill(machines: Machines, what: str, rng: random.Random) -> None:
     """`kill -9`, and start it again after a while."""
-    if what == "broker":
-        machines.broker.kill()
-        time.sleep(PAUSE_S)
-        machines.broker.start()
-    elif what == "leader":
-        leader = machines.leader()
-        machines.kill(leader)
-        time.sleep(PAUSE_S)
-        machines.start(leader)
-    elif what == "worker":
-        name = rng.choice(machines.names)
-        machines.kill_process("worker", name)
-        time.sleep(PAUSE_S)
-        machines.run("worker", name)
-    else:
-        name = machines.active()
-        machines.kill_process("beat", name)
-        time.sleep(PAUSE_S)
-        machines.run("beat", name, options=("--scheduler", "tests.tasks.shop.fast.FastScheduler"))
+    choose = {"scheduler": machines.active, "leader": machines.leader}
+    name = choose[what]() if what in choose else rng.choice(machines.names)
+    kinds = {"scheduler": ["beat"], "worker": ["worker"], "machine": [*OPTIONS], "leader": []}[what]
+    has_raftnode = what in {"machine", "leader"}
+    if has_raftnode:
+        machines.kill(name)
+    for kind in kinds:
+        machines.kill_process(kind, name)
+    time.sleep(PAUSE_S)
+    if has_raftnode:
+        machines.start(name)
+    for kind in kinds:
+        machines.run(kind, name, options=OPTIONS[kind])
 
 
 def main() -> int:
@@ -157,20 +154,15 @@ def main() -> int:
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as folder,
-        closing(Redis(Path(folder) / "redis")) as broker,
-        Machines(Path(folder), broker, COMMIT_TIMEOUT_S=30) as machines,
+        Machines(Path(folder), Itself(), COMMIT_TIMEOUT_S=30) as machines,
     ):
-        broker.start()
         machines.start_and_migrate()
-        machines.run("worker")
+        machines.run("worker", options=OPTIONS["worker"])
         count = accelerated(machines, **vars(options))
     print(
         f"{options.minutes} minutes at {options.speed} times the speed, seed {options.seed}: {count}"
     )
-    # Redis forgets a task when it hands it out, and the worker only then stores it as running. So
-    # a kill can lose the task that is on its way to a worker. The scheduler has to send them all.
-    on_their_way = count.killed.get("worker", 0) + 3 * count.killed.get("broker", 0)
-    return 1 if count.sent < count.due or count.missed > on_their_way else 0
+    return 1 if count.missed else 0
 
 
 if __name__ == "__main__":

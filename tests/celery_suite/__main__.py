@@ -113,7 +113,9 @@ def report(redis: Outcomes, cluster: Outcomes) -> int:
     unexplained = 0
     for name, said in differences(redis, cluster):
         reason = DIFFERENCES.get(name.removeprefix(FOLDER).partition("[")[0])
-        if reason is None:
+        if cluster.tests.get(name) == PASSED and redis.tests.get(name) == FAILED:
+            reason = "That is no fault of the cluster."
+        elif reason is None:
             unexplained += 1
             reason = cluster.reasons.get(name) or redis.reasons.get(name, "")
         print(f"\n{said}\n{reason}")

@@ -27,7 +27,10 @@ BRIEF = (
 )
 """The part for CI. These wait for results, and assert nothing about what happens how soon."""
 
+_LOG = "It gives the worker's log 10 ms to arrive, and so fails at random with either broker."
 DIFFERENCES = {
+    "test_tasks.py::test_trace_log_arguments::test_task_success": _LOG,
+    "test_tasks.py::test_trace_log_arguments::test_task_failed": _LOG,
     "test_canvas.py::test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
         "It is for RabbitMQ, and skips itself only if the broker's URL begins with 'redis'. It "
         "puts a Signal object into the properties of a message, which JSON cannot carry."

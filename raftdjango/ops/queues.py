@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -17,7 +18,7 @@ from django.utils import timezone
 from raftdjango.conf import group_of, is_shard, replicated_aliases
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
     from datetime import datetime
 
 
@@ -47,22 +48,24 @@ def count_queues(using: str) -> list[Queue]:
     rows, state, now = model.objects.using(using), model.State, timezone.now()
     # Each client of the result backend `rpc://` has a queue, which holds no tasks.
     of_results = set(rows.filter(expires_ms__gt=0).values_list("queue", flat=True))
-    parts = [
-        ("depth", rows.filter(state=state.READY)),
-        ("depth", rows.filter(state=state.TAKEN)),
-        # Only workers turn scheduled tasks into ready ones, and none may be running.
-        ("depth", rows.filter(state=state.SCHEDULED, due_at__lte=now)),
-        ("scheduled", rows.filter(state=state.SCHEDULED, due_at__gt=now)),
-        ("running", rows.filter(state__in=(state.RUNNING, state.STARTING))),
-        ("aside", rows.filter(state=state.ASIDE)),
-    ]
     found: dict[str, Queue] = {}
-    for figure, part in parts:
-        for name, count, since in part.values_list("queue").annotate(Count("pk"), Min("due_at")):
-            queue = found.setdefault(name, Queue(name))
-            setattr(queue, figure, getattr(queue, figure) + count)
-            if figure == "depth":
-                queue.oldest = min(queue.oldest or since, since)
+
+    def counts(**filters: Any) -> Iterator[tuple[Queue, int, datetime]]:
+        groups = rows.filter(**filters).values_list("queue")
+        for name, count, since in groups.annotate(Count("pk"), Min("due_at")):
+            yield found.setdefault(name, Queue(name)), count, since
+
+    # Only workers turn scheduled tasks into ready ones, and none may be running.
+    overdue = counts(state=state.SCHEDULED, due_at__lte=now)
+    for queue, count, since in chain(overdue, counts(state=state.READY), counts(state=state.TAKEN)):
+        queue.depth += count
+        queue.oldest = min(queue.oldest or since, since)
+    for queue, count, _ in counts(state=state.SCHEDULED, due_at__gt=now):
+        queue.scheduled = count
+    for queue, count, _ in counts(state__in=(state.RUNNING, state.STARTING)):
+        queue.running = count
+    for queue, count, _ in counts(state=state.ASIDE):
+        queue.aside = count
     return [found[name] for name in sorted(found.keys() - of_results)]
 
 

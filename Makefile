@@ -75,6 +75,8 @@ test-django: $(DEV) ## Run those of Django's own tests that write (LABELS=...)
 	$(PY) -m tests.django_suite $(LABELS)
 test-django-live: $(DEV) ## Run Django's own tests on three nodes (LABELS=...)
 	$(PY) -m tests.django_suite --live $(LABELS)
+test-celery: $(DEV) ## Run Celery's own tests with Redis and with three nodes as the broker (LABELS=brief)
+	$(PY) -m tests.celery_suite $(LABELS)
 test-third-party: $(DEV) ## Run applications' own tests on three nodes (APPS=django-treebeard)
 	$(PY) -m tests.third_party $(APPS)
 coverage: $(DEV) ## Measure the branch coverage of raftcore by its own tests

@@ -47,6 +47,7 @@ def further(seed: int) -> list[Lane]:
         },
         {"lowest-versions": f"make test-lowest PYTHON={PYTHON}"},
         {"old-sqlite": f"make test-old-sqlite ARGS='{_seeds(seed)}'"},
+        {"celery": f"{PYTHON} -m tests.celery_suite brief"},
         {"two-hours": f"{PYTHON} -m tests.tasks.two_hours --minutes 25 --between-s 4"},
         {"django-unverified": f"{PYTHON} -m tests.django_suite --unverified {unverified}"},
     ]

@@ -59,6 +59,10 @@ FEED_KEPT_BYTES = 1024 * 1024 * 1024
 """The most log that is kept for a reader of the feed, such as an archive that cannot be reached."""
 AWAY_MS = 60_000
 """A member is away if the leader has not heard from it for this long."""
+AWAY_DATABASE_BYTES = 256 * 1024 * 1024
+"""It gets `AWAY_MS` more for each so many bytes of the database. A member is silent while it joins
+or installs a copy, and would need the next one if the log were compacted meanwhile.
+"""
 
 COPY_IDLE_S = 60.0
 """A snapshot or an unfinished upload is dropped after this long without a request."""

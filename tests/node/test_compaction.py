@@ -12,7 +12,9 @@ import pytest
 
 from raftcore.status import MemberStatus
 from raftdjango.entries import VerdictKind
+from raftdjango.node.database import installing
 from raftdjango.node.limits import AWAY_MS
+from raftdjango.node.link.peers import Peers
 from raftdjango.node.members import facts
 from raftdjango.node.raft import compaction
 from raftdjango.ops.status import remarks
@@ -25,6 +27,7 @@ from tests.node.notes import (
     form_with_notes,
     log_folder,
 )
+from tests.simulated_nodes.clockwork import Event
 from tests.simulated_nodes.cluster import Cluster
 from tests.waiting import wait_until
 
@@ -122,6 +125,28 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
     notes.assert_everywhere()
 
 
+def test_a_machine_that_joins_a_large_and_busy_database_needs_one_copy(cluster, monkeypatch):
+    def install(context):
+        notes_are_written.wait()
+        return installing.install(context)
+
+    notes, notes_are_written = Notes(cluster, "n1"), Event()
+    monkeypatch.setattr(compaction, "AWAY_MS", 2000)
+    cluster.pass_time(3)
+    monkeypatch.setattr(compaction, "AWAY_DATABASE_BYTES", 1)
+    monkeypatch.setattr("raftdjango.node.member.install", install)
+    leader = cluster.leader()
+    cluster.add("n4", joins=True)
+    cluster.start("n4", wait=False)
+    wait_until(lambda: "Took a copy" in cluster.log_of("n4"), "n4 to take a copy")
+    wait_until(lambda: "AddLearner n4" in cluster.log_of(leader), "a learner")
+    notes.write(4 * ENOUGH)
+    cluster.pass_time(6)
+    notes_are_written.set()
+    notes.assert_everywhere()
+    assert cluster.log_of("n4").count("Took a copy") == 1
+
+
 @pytest.mark.parametrize("file", ["base.unfinished", "base"])
 @pytest.mark.parametrize("is_leader", [True, False])
 def test_killed_while_it_compacts(cluster, file, is_leader):
@@ -156,22 +181,30 @@ def test_not_before_all_members_can_take_copies(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("match_index", "silent_ms", "led_ms", "needed"),
+    ("match_index", "silent_ms", "led_ms", "known_s", "database_mib", "needed"),
     [
-        (70, 0, 90_000, 70),
-        (10, 0, 90_000, 10),  # It is there.
-        (10, 59_000, 90_000, 10),  # It was there a moment ago.
-        (10, 61_000, 90_000, 90),
-        (40, 61_000, 90_000, 40),  # It does not lack much.
-        (0, None, 59_000, 0),  # A new leader has not heard of it yet.
-        (0, None, 61_000, 90),
+        (70, 0, 90_000, 99, 0, 70),
+        (10, 0, 90_000, 99, 0, 10),  # It is there.
+        (10, 59_000, 90_000, 99, 0, 10),  # It was there a moment ago.
+        (10, 61_000, 90_000, 99, 0, 90),
+        (40, 61_000, 90_000, 99, 0, 40),  # It does not lack much.
+        (0, None, 59_000, 99, 0, 0),  # A new leader has not heard of it yet.
+        (0, None, 61_000, 99, 0, 90),
+        (0, None, 90_000, 59, 0, 0),  # It has just joined.
+        (10, 299_000, 900_000, 999, 1024, 10),  # It may be installing a copy.
+        (10, 301_000, 900_000, 999, 1024, 90),
     ],
 )
-def test_what_a_member_lacks_is_kept_unless_it_is_away(match_index, silent_ms, led_ms, needed):
+def test_what_a_member_lacks_is_kept_unless_it_is_away(
+    match_index, silent_ms, led_ms, known_s, database_mib, needed
+):
     """Of entries of which 128 are as much as is kept."""
     size = compaction.LOG_KEPT_BYTES // 128
     store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
     state: Any = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
+    state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=database_mib << 20))
+    state.peers, state.now = Peers(), lambda: 1000
+    state.peers["n3"].known_since = 1000 - known_s
     found = compaction.LogCompactor(state, None, on_failure=None)
     members = (
         MemberStatus("n1", True, 100, 0),

@@ -24,7 +24,13 @@ from typing import TYPE_CHECKING
 from raftcore.storage.errors import LogNotCompacted
 from raftdjango.files.durable import sync_database
 from raftdjango.node.context import Part
-from raftdjango.node.limits import AWAY_MS, LOG_COMPACT_BYTES, LOG_HELD_UP_BYTES, LOG_KEPT_BYTES
+from raftdjango.node.limits import (
+    AWAY_DATABASE_BYTES,
+    AWAY_MS,
+    LOG_COMPACT_BYTES,
+    LOG_HELD_UP_BYTES,
+    LOG_KEPT_BYTES,
+)
 from raftdjango.node.raft.history import save_history
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import every, offload
@@ -67,13 +73,17 @@ class LogCompactor(Part):
 
         `led_ms` is how long this node has been the leader.
         """
-        needed = status.commit_index
+        state, needed, away_ms = self._state, status.commit_index, AWAY_MS
+        with suppress(OSError):
+            away_ms += AWAY_MS * state.database.stat().st_size // AWAY_DATABASE_BYTES
         for member in status.members:
-            silent_ms = led_ms if member.last_contact_ms is None else member.last_contact_ms
+            if (silent_ms := member.last_contact_ms) is None:
+                known_s = state.now() - state.peers[member.id].known_since
+                silent_ms = min(led_ms, round(1000 * known_s))
             lacks = self._store.bytes_after(member.match_index)
             # For a member that is up, keep all it lacks. Otherwise it might need one copy of the
             # database after another.
-            if silent_ms < AWAY_MS or lacks < LOG_KEPT_BYTES:
+            if silent_ms < away_ms or lacks < LOG_KEPT_BYTES:
                 needed = min(needed, member.match_index)
         self.hold(needed)
         return needed

@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from raftdjango.applier.database import remove_database
+from raftdjango.applier.database import WAL_KEPT_BYTES, remove_database
 from raftdjango.sql.schema import database_path
 
 if TYPE_CHECKING:
@@ -30,10 +30,16 @@ class Checkpoints:
         self._thread: threading.Thread | None = None
 
     def allow_at_commit(self, *, allowed: bool) -> None:
-        """Set whether a COMMIT may make a checkpoint. It never may while the thread makes one."""
+        """Set whether a COMMIT may make a checkpoint. It never may while the thread makes one.
+
+        The same holds for truncating the write-ahead log, which takes seconds if that has gigabytes.
+        That is left to a later COMMIT that restarts the log.
+        """
         allowed = allowed and not (self._thread and self._thread.is_alive())
         if self._allowed_at_commit is not allowed:
             self._connection.execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES if allowed else 0}")
+            kept_bytes = WAL_KEPT_BYTES if allowed else -1
+            self._connection.execute(f"PRAGMA journal_size_limit = {kept_bytes}").fetchall()
             self._allowed_at_commit = allowed
 
     @contextmanager

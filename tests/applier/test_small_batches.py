@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.applier import Applier, EnvironmentFault, LogEntry
+from raftdjango.applier import Applier, EnvironmentFault, LogEntry, checkpoints, database
 from raftdjango.applier.outcomes import PRUNE_EVERY
 from raftdjango.applier.small_batches import ROW_BYTES_MAX, ROWS_MAX
 from raftdjango.entries import (
@@ -239,3 +239,17 @@ def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
     entries = node.entries([node.command(BlindDelete(table, ((1,),)))])
     (applied,) = node.applier.apply_at_once(entries) or node.applier.apply_batch(entries)
     assert applied.verdict.kind is VerdictKind.APPLIED
+
+
+def test_only_the_thread_truncates_the_wal(tmp_path, monkeypatch):
+    """After a restore of gigabytes, that takes longer than an election timeout."""
+    for module in (database, checkpoints):
+        monkeypatch.setattr(module, "WAL_KEPT_BYTES", 100_000)
+    with closing((node := known(path=tmp_path / "db")).connection):
+        node.apply(Insert(P, (2, "x" * 500_000, None)))
+        node.select("PRAGMA wal_checkpoint(PASSIVE)")
+        assert node.applier.apply_at_once(node.entries([node.command(Insert(P, (3, "", None)))]))
+        assert (tmp_path / "db-wal").stat().st_size > 500_000
+        node.select("PRAGMA wal_checkpoint(PASSIVE)")
+        node.apply(Insert(P, (4, "", None)))
+        assert (tmp_path / "db-wal").stat().st_size == 100_000

@@ -31,7 +31,7 @@ class _Step(NamedTuple):
 
     def describe(self, now: float) -> str:
         passed_s = now - self.began
-        if self.share >= 1:  # What follows tells no progress, as SQLite's check does not.
+        if self.share >= 1:  # What follows tells no progress.
             return f"{self.label}: {_minutes(passed_s)} so far"
         text = f"{self.label}: {int(100 * self.share)} %"
         if passed_s < ESTIMATE_AFTER_S or self.share <= self.first_share:

@@ -24,6 +24,7 @@ from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
 from raftdjango.files.durable import Pacer
 from raftdjango.files.modes import PRIVATE
+from raftdjango.files.progress import copying_and_checking
 from raftdjango.files.space import shortage
 from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.errors import CommandRefused
@@ -90,10 +91,11 @@ def _copy(
     is_compressed = not is_open and check_kind(source)
     remove_database(path)
     path.touch(PRIVATE)
+    copying, checking = copying_and_checking(progress)
     if is_compressed:
         pacer = Pacer()
         with path.open("wb") as file:
-            for data in unpack(source, progress):
+            for data in unpack(source, copying):
                 # The size is known only at the end, and the node's disk must not fill up before.
                 check_space(file.tell() + len(data), len(data))
                 file.write(data)
@@ -101,8 +103,8 @@ def _copy(
     else:
         check_space(size := source.stat().st_size, size)
         with closing(connect_read_only(source)) as original:
-            copy_database(original, path, progress=progress)
-    check_and_make_ordinary(path)
+            copy_database(original, path, progress=copying)
+    check_and_make_ordinary(path, checking)
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from raftdjango.conf import database_path, get_settings, group_of, replicated_al
 from raftdjango.consistency import linearizable
 from raftdjango.files.durable import replacing
 from raftdjango.files.modes import PRIVATE, pass_on_rights
+from raftdjango.files.progress import copying_and_checking, no_progress
 from raftdjango.files.space import shortage
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary
@@ -55,8 +56,9 @@ def write_backup(database: Path, target: Path, progress: Progress) -> int:
             )
             % {"path": database}
         )
+    copying, checking = copying_and_checking(progress)
     with (
-        writing_backup(target, database.stat().st_size) as part,
+        writing_backup(target, database.stat().st_size, checking) as part,
         closing(open_snapshot(database)) as source,
     ):
         state = read_state(source)
@@ -68,12 +70,12 @@ def write_backup(database: Path, target: Path, progress: Progress) -> int:
                 )
                 % {"path": database}
             )
-        copy_database(source, part, progress=progress)
+        copy_database(source, part, progress=copying)
     return state.applied_index
 
 
 @contextmanager
-def writing_backup(target: Path, size: int) -> Iterator[Path]:
+def writing_backup(target: Path, size: int, checking: Progress = no_progress) -> Iterator[Path]:
     """Yield the path for a copy of a node's database, of about `size` bytes, and make it `target`.
 
     Raise `DamagedCopy` if the copy fails SQLite's check, and `CommandRefused` for all else.
@@ -91,7 +93,7 @@ def writing_backup(target: Path, size: int) -> Iterator[Path]:
         with replacing(target, part):
             part.touch(PRIVATE, exist_ok=False)
             yield part
-            check_and_make_ordinary(part)
+            check_and_make_ordinary(part, checking)
             pass_on_rights(target, part)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         if may_be_damage(error):

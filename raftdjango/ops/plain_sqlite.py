@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import editing_copy
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
 from raftdjango.ops.which_database import mark
+from raftdjango.sql.estimates import Estimate
 from raftdjango.sql.integrity import find_damage
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import has_table, objects
@@ -22,16 +23,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from raftdjango.files.progress import Progress
+
 
 class DamagedCopy(Exception):
     """A copy of a database is damaged. The message is SQLite's finding."""
 
 
-def check_and_make_ordinary(path: Path) -> None:
+def check_and_make_ordinary(path: Path, progress: Progress) -> None:
     """Make a copy ordinary, or raise `DamagedCopy`."""
     with editing_copy(path) as copy:
-        if damage := find_damage(copy):
-            raise DamagedCopy(damage)
+        with Estimate(copy, progress).counting():
+            if damage := find_damage(copy):
+                raise DamagedCopy(damage)
         make_ordinary(copy)
 
 

@@ -25,6 +25,7 @@ from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.entries import member_name
 from raftdjango.files.durable import sync_folder
+from raftdjango.files.progress import Progress, no_progress
 from raftdjango.node.data_dir import (
     DataDirLock,
     Identity,
@@ -73,10 +74,10 @@ class SurvivingState(NamedTuple):
     """The addresses, by name, of the members that a recovery leaves behind."""
 
 
-def read_surviving_state(alias: str) -> SurvivingState:
+def read_surviving_state(alias: str, progress: Progress = no_progress) -> SurvivingState:
     """Read the database and the log without changing them. Refuse if they cannot be recovered."""
     settings, database = get_settings(), database_path(alias)
-    state, others = _read_database(database, settings.node_id)
+    state, others = _read_database(database, settings.node_id, progress)
     log = settings.group_dir(group_of(alias)) / "log"
     last_term, last_index = state.applied_term, state.applied_index
     if log.exists():
@@ -190,7 +191,9 @@ def recover(surviving: SurvivingState) -> Path | None:
         ) from error
 
 
-def _read_database(database: Path, node_id: str) -> tuple[AppliedState, dict[str, str]]:
+def _read_database(
+    database: Path, node_id: str, progress: Progress
+) -> tuple[AppliedState, dict[str, str]]:
     """Return the applied state of the database, and the other members' addresses by name."""
     state = None
     try:
@@ -199,7 +202,7 @@ def _read_database(database: Path, node_id: str) -> tuple[AppliedState, dict[str
                 state = read_state(connection)
                 rows = read_members(connection) if state is not None else ()
                 # While the first connection is open, closing the check's does not checkpoint.
-                if damage := check_file(database):
+                if damage := check_file(database, progress):
                     raise _damaged(database, damage)
     except (sqlite3.Error, UnicodeDecodeError, EnvironmentFault) as error:
         if may_be_damage(error):

@@ -102,7 +102,7 @@ def test_work_that_is_stopped_ends(path: Path, monkeypatch: Any, has_child: bool
     if has_child:
         examination.stop()
     monkeypatch.setattr(examining, "find_damage", find_damage)
-    with pytest.raises(InterruptedError if has_child else sqlite3.OperationalError):
+    with pytest.raises(InterruptedError):
         examination.run()
 
 

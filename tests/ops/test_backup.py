@@ -108,6 +108,26 @@ def test_an_earlier_backup_stays_until_the_new_one_is_whole(
     assert sorted(path.name for path in tmp_path.glob("copy*")) == ["copy.sqlite3"]
 
 
+def test_the_check_shows_its_progress_and_can_be_ended(database: Path, tmp_path: Path) -> None:
+    def press_ctrl_c(done: int, total: int) -> None:
+        shares.append(done / total)
+        if shares[-1] > 0.8:
+            raise KeyboardInterrupt
+
+    shares: list[float] = []
+    with closing(sqlite3.connect(database)) as connection:
+        connection.execute(
+            "CREATE TABLE many AS"
+            " WITH n(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n LIMIT 30000) SELECT n FROM n"
+        )
+        connection.execute("CREATE INDEX by_n ON many (n)")
+    with pytest.raises(KeyboardInterrupt):
+        back_up(database, tmp_path / "copy", press_ctrl_c)
+    assert shares == sorted(shares)
+    assert shares[-1] < 1
+    assert not list(tmp_path.glob("copy*"))
+
+
 def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
     with pytest.raises(CommandRefused, match="Make it first"):
         back_up(database, tmp_path / "nowhere" / "copy", quiet)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_database
@@ -19,11 +19,13 @@ from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import every, offload
+from raftdjango.sql.estimates import Estimate
 from raftdjango.sql.integrity import describe, find_damage, may_be_damage
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from raftdjango.files.progress import Progress
     from raftdjango.node.context import Context
 
 logger = logging.getLogger("raftdjango.node")
@@ -102,10 +104,16 @@ class DamageWatch(Part):
             self._on_sound()
 
 
-def check_file(database: Path) -> str:
-    """Return the first damage in a database file, or "" if it is sound."""
+def check_file(database: Path, progress: Progress | None = None) -> str:
+    """Return the first damage in a database file, or "" if it is sound.
+
+    Without `progress` the check leaves the GIL to other threads, and no signal ends it.
+    """
     try:
-        with closing(open_database(database, for_applier=False)) as connection:
+        with (
+            closing(open_database(database, for_applier=False)) as connection,
+            Estimate(connection, progress).counting() if progress else nullcontext(),
+        ):
             return find_damage(connection)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not may_be_damage(error):

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import open_snapshot, register_functions
-from raftdjango.applier.digests import Digests, compared_tables, digests_of
+from raftdjango.applier.digests import Digests, digests_of
+from raftdjango.sql.estimates import CHECK_STEPS, Estimate
 from raftdjango.sql.integrity import find_damage
-from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
     from raftdjango.files.progress import Progress
@@ -55,8 +55,6 @@ NICENESS = 10
 """Beside a busy process the child gets a tenth of a processor. With less it would starve, while its
 snapshot makes SQLite's write-ahead log grow.
 """
-STEPS_MIN = 10_000
-"""The fewest steps of SQLite's virtual machine between two reports of progress."""
 
 
 class Damaged(OSError):
@@ -115,35 +113,13 @@ class Examination:
 
 def examine(connection: sqlite3.Connection, progress: Progress) -> Digests:
     """Return the digests of a snapshot, or raise `Damaged`. The progress is an estimate."""
-    done, total = 0, _expected_steps(connection)
-    steps = max(total // 1000, STEPS_MIN)
-
-    def advance() -> None:
-        nonlocal done
-        done += steps
-        progress(done, max(total, done + steps))
-
-    connection.set_progress_handler(advance, steps)
-    # The digests do not read indexes and free pages.
-    if finding := find_damage(connection):
-        raise Damaged(finding)
-    connection.set_progress_handler(advance, steps // 2)  # These steps take twice as long.
-    return digests_of(connection)
-
-
-def _expected_steps(connection: sqlite3.Connection) -> int:
-    """Return roughly how many steps `examine` will count. The factor is measured."""
-    total = 0
-    with suppress(sqlite3.Error, UnicodeDecodeError):  # The check will name the damage.
-        for name in compared_tables(connection):
-            rows, columns, indexes = connection.execute(
-                f"SELECT (SELECT count(*) FROM main.{quote(name)}),"  # noqa: S608
-                " (SELECT count(*) FROM pragma_table_info(:name)),"
-                " (SELECT count(*) FROM pragma_index_list(:name))",
-                {"name": name},
-            ).fetchone()
-            total += 4 * rows * (1 + columns + indexes)
-    return total
+    estimate = Estimate(connection, progress, 2 * CHECK_STEPS)
+    with estimate.counting():
+        # The digests do not read indexes and free pages.
+        if finding := find_damage(connection):
+            raise Damaged(finding)
+    with estimate.counting(weight=2):  # These steps take twice as long.
+        return digests_of(connection)
 
 
 def _start_child(path: Path) -> subprocess.Popen[bytes] | None:

@@ -235,8 +235,8 @@ class Recover(Operation):
     def run(self) -> None:
         say = self.dialog.say
         with node_stopped():
-            self.dialog.begin("Checking the databases")
-            surviving = [read_surviving_state(alias) for alias in self.aliases]
+            checking = self.dialog.step("Checking the database")
+            surviving = [read_surviving_state(alias, checking) for alias in self.aliases]
             check_others_are_down(surviving)
             for each in surviving:
                 say(

@@ -1,0 +1,25 @@
+"""A signal ends a long statement with its own exception."""
+
+from __future__ import annotations
+
+import _thread
+import signal
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from raftdjango.files.progress import no_progress
+from raftdjango.sql.estimates import Estimate
+
+
+def test_a_signal_that_comes_while_sqlite_works_raises_what_its_handler_raises() -> None:
+    long = "WITH n(n) AS (SELECT send(?) UNION ALL SELECT n FROM n LIMIT 1e6) SELECT max(n) FROM n"
+    former = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with closing(sqlite3.connect(":memory:")) as connection:
+            connection.create_function("send", 1, _thread.interrupt_main)  # It runs no Python code.
+            with pytest.raises(KeyboardInterrupt), Estimate(connection, no_progress).counting():
+                connection.execute(long, [int(signal.SIGUSR1)])
+    finally:
+        signal.signal(signal.SIGUSR1, former)

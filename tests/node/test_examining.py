@@ -19,6 +19,7 @@ from raftdjango.applier import open_database, open_snapshot
 from raftdjango.applier.digests import Digests, digests_of
 from raftdjango.node.database import examining
 from raftdjango.node.database.examining import Damaged, Examination, examine
+from raftdjango.sql import estimates
 from tests.waiting import wait_until
 
 NEVER_ENDS = (
@@ -137,6 +138,18 @@ def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None
         os.kill(pid, signal.SIGKILL)
         raise
     assert (session, niceness) == (pid, min(os.nice(0) + 10, 19))
+
+
+def test_no_digests_are_given_once_an_error_has_ended_the_snapshot(path: Path) -> None:
+    """SQLite rolls back after an error of the disk, which the estimate ignores."""
+    with (
+        mock.patch.object(
+            estimates, "_count_values", lambda connection: connection.rollback() or 0
+        ),
+        pytest.raises(OSError, match="transaction"),
+        closing(open_snapshot(path)) as connection,
+    ):
+        examine(connection, lambda done, total: None)
 
 
 def test_the_progress_is_near_the_truth(path: Path) -> None:

@@ -119,7 +119,10 @@ def examine(connection: sqlite3.Connection, progress: Progress) -> Digests:
         if finding := find_damage(connection):
             raise Damaged(finding)
     with estimate.counting(weight=2):  # These steps take twice as long.
-        return digests_of(connection)
+        digests = digests_of(connection)
+    if not connection.in_transaction:  # The digests may be of a later state.
+        raise OSError("an error has made SQLite end the read transaction")
+    return digests
 
 
 def _start_child(path: Path) -> subprocess.Popen[bytes] | None:

@@ -147,6 +147,18 @@ def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
     assert cluster.status("n3")["copied_bytes"] is None
 
 
+def test_a_replica_leaves_a_source_that_cannot_check_its_copy(cluster, monkeypatch):
+    def check_file(path):
+        cluster.pass_time(2)
+        raise MemoryError("out of memory")
+
+    monkeypatch.setattr(copies, "check_file", check_file)
+    cluster.add_replica("r1", "n1")
+    wait_until(lambda: "it could not make one" in cluster.log_of("r1"), "r1 to give up", 20)
+    cluster.kill("n1", "n2", "n3")
+    wait_until(lambda: cluster.status("r1")["copied_bytes"] is None, "r1 to show no copy", 20)
+
+
 def test_a_copy_fills_no_disk(cluster, notes):
     """Neither that of the node that makes it nor that of the one that needs it."""
     cluster["n1"].free_bytes, cluster["n3"].free_bytes = 9 << 20, 1000

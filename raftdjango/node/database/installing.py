@@ -45,6 +45,10 @@ LOCK_WAIT_S = 2.0
 """How long to wait for SQLite's write lock, in addition to the time that workers have to yield."""
 
 
+class Unconfirmed(OSError):
+    """All of a copy is here, but its sender does not say that it has passed the check."""
+
+
 def copy_path(context: Context) -> Path:
     """Return where a downloaded copy waits until it is installed."""
     return context.folder / "copy.taken"
@@ -88,7 +92,11 @@ class Download:
             raise
         pauses, digest = back_off(*ASK_AGAIN_S), head.digest
         while not head.name:
-            if (head := await node.call(GetCopy(0))).digest != digest:
+            try:
+                head = await node.call(GetCopy(0))
+            except CallFailed as failure:
+                raise Unconfirmed(str(failure)) from failure
+            if head.digest != digest:
                 raise CallFailed("declined", "it has another copy by now")
             await asyncio.sleep(0 if head.name else next(pauses))
         self._file = None

@@ -25,7 +25,7 @@ from raftdjango.files.space import is_full
 from raftdjango.files.transfer import DamagedOnItsWay
 from raftdjango.node.compat import says_first_member
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
-from raftdjango.node.database.installing import Download, copy_path
+from raftdjango.node.database.installing import Download, Unconfirmed, copy_path
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.calls import NEED_NOT_JOIN, JoinCluster
 from raftdjango.node.link.client import CallFailed
@@ -116,7 +116,7 @@ class Fetcher:
             try:
                 with self._caller.at(name, urls, RESPONSE_TIMEOUT_S) as member:
                     result = await ask(name, member)
-            except (CallFailed, DamagedOnItsWay, Malformed) as error:
+            except (CallFailed, DamagedOnItsWay, Unconfirmed, Malformed) as error:
                 why = str(error)
             except OSError as error:
                 if not is_full(error, self._context.folder):

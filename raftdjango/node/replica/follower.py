@@ -13,7 +13,7 @@ from raftdjango.files.transfer import DamagedOnItsWay
 from raftdjango.node.compat import GONE_BACK, RECOVERED
 from raftdjango.node.context import Part
 from raftdjango.node.database.divergence_marker import read_marker
-from raftdjango.node.database.installing import Download
+from raftdjango.node.database.installing import Download, Unconfirmed
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
@@ -88,6 +88,7 @@ class Follower(Part):
     async def fetch(self) -> None:
         """Download a copy. The stream stays, and `run` goes on with what has come meanwhile."""
         while not await self._with_source(self._download):
+            self._state.copied_bytes = None
             self.reset()
         self._copied_at.append(time.monotonic())
 
@@ -162,7 +163,7 @@ class Follower(Part):
             if url == self._url:
                 await use(link)
                 return True
-        except (SourceLost, CallFailed, DamagedOnItsWay) as lost:
+        except (SourceLost, CallFailed, DamagedOnItsWay, Unconfirmed) as lost:
             if why := f"{lost}".rstrip("."):
                 why = why if isinstance(lost, SourceLost) else f"it gives no copy: {why}"
                 self._note_failure(url, why)

@@ -10,17 +10,29 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from typing import Any
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from celery import maybe_signature
 from celery.result import AsyncResult
 from celery.states import READY_STATES
-from django.db import connections, router
+from django.db import IntegrityError, connections, router, transaction
 from django_celery_results.backends.database import DatabaseBackend, trigger_callback
 from django_celery_results.models import ChordCounter, TaskResult
 
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, ReplicationError
+from raftdjango.celery.broker.worker import ThisProcess, defers
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    NotReplicable,
+    ReplicationError,
+    TransactionTooLarge,
+)
 from raftdjango.transaction import atomic_retry
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 __all__ = ["ResultBackend"]
 
@@ -37,7 +49,9 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         self.always_retry = True
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
-        """Also retry after any `ReplicationError`, since storing a result twice is harmless."""
+        """Also retry after a `ReplicationError` that can pass. Storing twice is harmless."""
+        if isinstance(exc, TransactionTooLarge | NotReplicable):
+            return False
         if isinstance(exc, ReplicationError):
             return not _is_in_transaction()  # That has failed as a whole.
         return bool(super().exception_safe_to_retry(exc))
@@ -48,10 +62,22 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
             raise error
         return super().chord_error_from_stack(*args, **kwargs)
 
+    def apply_chord(self, header: Any, body: Any, **kwargs: Any) -> None:
+        """Record a chord, unless its sender has done so before it died or found the broker down."""
+        create = partial(super().apply_chord, header, body, **kwargs)
+
+        def record() -> None:
+            with suppress(IntegrityError), transaction.atomic(router.db_for_write(ChordCounter)):
+                create()
+
+        patiently = partial(_wait_for_majority, record)
+        if not _is_in_transaction():
+            (patiently if ThisProcess.is_worker else record)()
+        elif not defers(body.options, patiently):
+            record()
+
     def on_chord_part_return(self, request: Any, state: Any, result: Any, **kwargs: Any) -> None:
         """Send a chord's callback if all its tasks are done. This task's result is stored."""
-        if not request.group or not self._all_done(request.group):
-            return None
 
         @atomic_retry(using=router.db_for_write(ChordCounter))
         def call_back() -> None:
@@ -65,12 +91,8 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
             # one would never run.
             chord.delete()
 
-        while True:
-            try:
-                return call_back()
-            except (ClusterUnavailable, CommitUncertain) as error:
-                logger.warning("The callback of the chord %s waits: %s", request.group, error)
-                time.sleep(PAUSE_S)
+        if request.group:
+            _wait_for_majority(lambda: self._all_done(request.group) and call_back())
 
     def _all_done(self, group_id: str) -> bool:
         chord = ChordCounter.objects.filter(group_id=group_id).first()
@@ -82,6 +104,17 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         return done == len(tasks) and all(
             each.ready() for each in results if not isinstance(each, AsyncResult)
         )
+
+
+def _wait_for_majority(work: Callable[[], object]) -> None:
+    while True:
+        try:
+            work()
+        except (ClusterUnavailable, CommitUncertain) as error:
+            logger.warning("A chord waits for the cluster: %s", error)
+            time.sleep(PAUSE_S)
+        else:
+            return
 
 
 def _is_in_transaction() -> bool:

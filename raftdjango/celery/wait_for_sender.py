@@ -15,6 +15,7 @@ from typing import Any
 from celery.signals import before_task_publish, task_prerun
 from django.db import Error, connections
 
+from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.client.own_writes import last_noted
 from raftdjango.conf import get_settings, is_shard, replicated_aliases
 from raftdjango.shards.current import chosen
@@ -26,6 +27,7 @@ HEADER = "raft_applied"
 
 
 @before_task_publish.connect
+@outside_event_loop
 def add_applied_indexes(headers: dict[str, Any] | None = None, **kwargs: Any) -> None:
     """Add the applied index of each replicated database to the headers of a message."""
     if headers is not None:

@@ -5,28 +5,36 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
-from celery import Celery, chain, current_app, group
+from celery import Celery, chain, chord, current_app, group
 from celery.app.trace import build_tracer
+from celery.exceptions import SoftTimeLimitExceeded
+from click.testing import CliRunner
 from django.core.exceptions import ImproperlyConfigured
-from django.db import transaction
+from django.db import connections, transaction
 from django.utils import timezone
 from django_celery_results.models import ChordCounter
 from kombu import Consumer, Exchange, Queue
 from kombu.common import Broadcast
 
-from raftdjango.celery import send
-from raftdjango.celery.broker import notices, queues, transport
+from raftdjango.celery import results, send
+from raftdjango.celery.broker import command, notices, queues, transport
 from raftdjango.celery.broker.worker import ThisProcess
 from raftdjango.celery.checks import check_broker
 from raftdjango.celery.models import Message, Notice, QueuedTask
 from raftdjango.celery.outbox import Delivery, build_message, deliver
 from raftdjango.celery.results import ResultBackend
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from raftdjango.celery.wait_for_sender import HEADER
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    TransactionConflict,
+    TransactionTooLarge,
+)
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -46,7 +54,7 @@ def app():
 
 
 def queued(using: str = "default") -> list[str]:
-    return list(queues.tasks(using).order_by("pk").values_list("task_id", flat=True))
+    return list(QueuedTask.objects.using(using).order_by("pk").values_list("task_id", flat=True))
 
 
 def echo(app: Celery, name: str, **options: object):
@@ -137,6 +145,47 @@ def test_what_continues_a_task_survives_its_rollback(app: Celery, go_on, count: 
     assert app.AsyncResult("it").traceback is None or go_on is retry
     assert len(queued()) == count
     assert "undone" not in queued()
+    assert ChordCounter.objects.count() == count - 1
+
+
+def test_a_retry_is_sent_though_the_soft_time_limit_ends_its_wait(app: Celery) -> None:
+    task = app.task(bind=True, shared=False)(transaction.atomic(retry))
+    with fails_once(SoftTimeLimitExceeded()):
+        build_tracer(task.name, task, app=app)("it", (), {}, {"id": "it", "delivery_info": {}})
+    assert queued() == ["it"]
+
+
+def test_the_outbox_sends_a_chord_once_the_broker_is_back(app: Celery) -> None:
+    app.conf.broker_url = "raftdjango://other"
+    app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
+    send(chord([echo(app, "part")], echo(app, "callback")))
+    with fails_once(ClusterUnavailable("away")), pytest.raises(ClusterUnavailable):
+        deliver("default")
+    assert (deliver("default"), queued("other")) == (1, ["part"])
+
+
+def test_a_worker_begins_a_chord_once_the_cluster_is_back(app: Celery) -> None:
+    app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
+    with (
+        patch.object(ThisProcess, "is_worker", new=True),
+        patch.object(results, "PAUSE_S", 0),
+        patch.object(ChordCounter, "save", side_effect=[ClusterUnavailable("away"), None]),
+    ):
+        chord([echo(app, "part")], echo(app, "callback")).delay()
+    assert queued() == ["part"]
+
+
+def test_only_the_senders_transaction_has_to_fit_the_arguments(app: Celery) -> None:
+    app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
+    client = connections["default"].replication.client
+    with patch.object(client, "transaction_bytes_max", 50_000):
+        for name in "abc":
+            echo(app, name).delay("x" * 30_000)
+        with pytest.raises(TransactionTooLarge) as refusal:
+            echo(app, "d").delay("x" * 50_000)
+        queues.take("default", "a worker", ["celery"], 3)
+    assert queues.held_by("default", "a worker").count() == 3
+    assert not app.backend.exception_safe_to_retry(refusal.value), "it would try for ever"
 
 
 @pytest.mark.parametrize("error", [TransactionConflict("changed"), ClusterUnavailable("away")])
@@ -173,12 +222,39 @@ def test_a_worker_sends_a_task_once_the_cluster_is_back(app: Celery, was_written
     assert queued() == ["next"]
 
 
+def test_no_error_makes_a_worker_reconnect(app: Celery) -> None:
+    """The pool of Celery 5.5 would forget the tasks that run, and so never acknowledge them."""
+    with app.connection() as connection:
+        assert connection.connection_errors + connection.channel_errors == ()
+
+
 def test_async_code_can_send(app: Celery) -> None:
     async def view() -> None:
         echo(app, "async").delay()
+        assert app.control.ping(timeout=0.01) == []
 
     asyncio.run(view())
     assert queued() == ["async"]
+    assert HEADER in json.loads(QueuedTask.objects.get().payload)["headers"]
+
+
+def test_code_that_may_query_in_a_loop_keeps_its_transaction(app: Celery, monkeypatch) -> None:
+    async def cell() -> None:
+        with suppress(KeyError), transaction.atomic():
+            echo(app, "undone").delay()
+            raise KeyError
+        connections.close_all()
+
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+    asyncio.run(cell())
+    assert not queued()
+
+
+def test_an_eta_without_a_time_zone_is_in_utc_as_for_celery(app: Celery, settings) -> None:
+    settings.TIME_ZONE = "America/Chicago"
+    eta = datetime(2999, 1, 1, tzinfo=UTC)
+    echo(app, "later").apply_async(eta=eta.replace(tzinfo=None))
+    assert QueuedTask.objects.get().due_at == eta
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
@@ -231,6 +307,16 @@ def test_purge_leaves_what_workers_hold(app: Celery) -> None:
     echo(app, "scheduled").apply_async(countdown=60)
     queues.take("default", "a worker", ["celery"], 1)
     assert (app.control.purge(), queued()) == (2, ["held"])
+
+
+def test_the_command_counts_only_this_brokers_queues(app: Celery) -> None:
+    def output() -> str:
+        return CliRunner().invoke(command.queues, obj=SimpleNamespace(app=app)).output
+
+    echo(app, "waiting").delay()
+    assert output() == "celery: 1\n"
+    app.conf.broker_url = "memory://"
+    assert "only with raftdjango://" in output()
 
 
 def test_each_listener_gets_the_notices_from_its_start_on_also_after_a_restore(app) -> None:

@@ -39,7 +39,8 @@ class Request:
         headers = json.loads(held.payload)["headers"]
         self.held, self.id = held, headers["id"]
         self.task = SimpleNamespace(acks_late=headers["late"])
-        self.acknowledge = self.on_failure = lambda: None
+        self.acknowledge = self.on_failure = self.execute_using_pool = lambda: None
+        self.chord = None
 
 
 class Worker:
@@ -150,7 +151,7 @@ def test_no_task_is_lost_and_only_a_death_repeats_one(world: World, seed: int) -
         elif roll < 0.5:
             world.pass_time(6)
         elif roll < 0.52:
-            worker.holder.close()  # It reconnects, or stops. Its tasks go on.
+            worker.holder.close()  # It stops. Its tasks go on.
             world.add(names="ab")
         else:
             world.fault = dice.choice(["", "", "committed", "not committed"])
@@ -200,7 +201,7 @@ def test_a_killer_is_put_aside_and_its_neighbours_are_not(world: World) -> None:
     assert list(rows()) == ["killer"]
     assert "stopped answering" in QueuedTask.objects.get().error
 
-    assert queues.send_again(queues.tasks("default")) == 1
+    assert queues.send_again(QueuedTask.objects.all()) == 1
     world.pass_time(10, finish=True)
     assert not rows()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -84,21 +86,31 @@ def test_a_task_that_kills_its_process_is_put_aside(site: Machines) -> None:
     await_empty_queues(site)
 
 
-def test_a_worker_that_reconnects_keeps_the_task_that_runs(site: Machines, tmp_path: Path) -> None:
-    site.call("n1", "delay", "until", ["reconnect", str(tmp_path / "end")], {"queue": "n3"})
-    wait_until(lambda: any(n["name"] == "reconnect" for n in site.notes("until")), "the task")
-    waiting = site.call("n1", "delay", "tick", ["behind it"], {"queue": "n3"})
+def test_a_worker_that_ends_acknowledges_the_task_that_its_process_has_just_got(
+    site: Machines,
+) -> None:
+    """The process stands still meanwhile, so it has not confirmed the task to the worker."""
+    command = "celery -A tests.tasks.shop worker -n own -Q own --concurrency=1 --loglevel=DEBUG"
+    worker = site.spawn("n1", command.split(), log="own.log")
 
-    def received() -> int:
-        return (site.folder / "n3" / "worker.log").read_text().count(f"[{waiting}] received")
+    def await_log(text: str) -> None:
+        wait_until(lambda: text in (site.folder / "n1" / "own.log").read_text(), text)
 
-    wait_until(received, "a prefetched task")
-    site.call("n1", "reconnect", "celery@n3")
-    wait_until(lambda: received() == 2, "the prefetched task to come again")
-    (tmp_path / "end").touch()
+    site.call("n1", "delay", "tell_pid", [], {"queue": "own"})
     await_empty_queues(site)
-    assert [note["name"] for note in site.notes("until")].count("reconnect") == 1
-    assert len(site.runs("behind it")) == 1
+    process = site.notes("pid")[0]["pid"]
+    os.kill(process, signal.SIGSTOP)
+    try:
+        site.call("n1", "delay", "tick", ["at the end"], {"queue": "own"})
+        wait_until(lambda: site.call("n1", "queued")[0][0] == "running", "the task to begin")
+        site.call("n1", "fail_loop", "celery@own")
+        await_log("Stopping Pool")
+    finally:
+        os.kill(process, signal.SIGCONT)
+    worker.wait(120)
+    site.settle()
+    assert len(site.runs("at the end")) + len(site.call("n1", "queued")) == 1
+    site.call("n1", "delete_queued")
 
 
 def test_only_a_killed_workers_task_runs_again(site: Machines, tmp_path: Path) -> None:

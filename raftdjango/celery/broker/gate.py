@@ -18,6 +18,7 @@ from raftdjango.celery.broker.queues import State
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from concurrent.futures import Future
 
     from raftdjango.celery.broker.holder import Held, Holder
 
@@ -41,6 +42,7 @@ class Gate:
     def add(self, held: Held, request: Any) -> None:
         """Take a request that Celery wants to run."""
         acknowledge, on_failure = request.acknowledge, request.on_failure
+        execute = request.execute_using_pool
 
         def acknowledge_now() -> None:
             # Celery's own waits for the main thread, which may be busy with a task or the shutdown.
@@ -52,7 +54,22 @@ class Gate:
             held.reason, held.was_refused = repr(error), isinstance(error, Reject)
             return on_failure(info, *args, **kwargs)
 
+        def note_crash(future: Future[None]) -> None:
+            # A thread tells nobody of `sys.exit()`, or of a result that it cannot store.
+            if not future.cancelled() and (error := future.exception()):
+                held.reason = held.reason or repr(error)
+                state.task_ready(request)
+                self._holder.end(held, End.REJECTED)
+
+        def execute_and_watch(pool: Any) -> None:
+            if future := getattr(execute(pool), "f", None):
+                future.add_done_callback(note_crash)
+
         request.acknowledge, request.on_failure = acknowledge_now, note_failure
+        request.execute_using_pool = execute_and_watch
+        if request.chord:
+            # Celery 5.7 takes a stored result for the end of a task, but the callback comes later.
+            request._success_was_stored = lambda: False
         with self._lock:
             self._waiting[held] = request
         self._holder.hurry()
@@ -87,7 +104,7 @@ class Gate:
                 del self._passed[held]
                 self._left_at.pop(held, None)
             elif self._holder.is_closed:
-                # Celery cancels tasks at a cold shutdown, and forgets them when it reconnects.
+                # Celery cancels tasks at a cold shutdown.
                 now = time.monotonic()
                 if now - self._left_at.setdefault(held, now) > DROPPED_S:
                     held.end = End.RETURNED

@@ -19,7 +19,7 @@ import time
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from django.db import Error, connections, transaction
 
@@ -33,6 +33,7 @@ from raftdjango.transaction import transaction_mode
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftdjango.celery.broker.gate import Gate
     from raftdjango.celery.models import Notice
 
 logger = logging.getLogger("raftdjango.celery")
@@ -41,6 +42,8 @@ QUICK_POLL_S = 0.001
 """The pause after a transaction, when a task may be about to end. It grows to `POLL_S`."""
 ERROR_PAUSE_S = 0.5
 HELD_MAX = 1000
+REASON_MAX = 1000
+"""An error may quote any amount of data, and a transaction that is too large would never commit."""
 NOTICES_MAX = 10_000
 """While nothing can be written, older events and replies than this many are dropped."""
 
@@ -83,16 +86,6 @@ class Held:
     """Whether that error is Celery's `Reject`, which the task has raised itself."""
 
 
-class Starter(Protocol):
-    """What a holder needs of the `Gate`."""
-
-    def choose(self) -> None:
-        """Set the `state` of the messages whose tasks can begin now."""
-
-    def open(self) -> None:
-        """Run the tasks that have begun, as far as the table is concerned."""
-
-
 class Holder:
     """Takes messages for one channel. `step` is for one thread, the rest for any."""
 
@@ -104,7 +97,7 @@ class Holder:
         self.queues: list[str] = []
         self.limit = 0
         """How many unacknowledged messages the channel wants. 0 stands for `HELD_MAX`."""
-        self.gate: Starter | None = None
+        self.gate: Gate | None = None
         self.held: dict[queues.Key, Held] = {}
         self.arrived: deque[Held] = deque()
         """The messages that the channel has yet to deliver."""
@@ -229,7 +222,9 @@ class Holder:
         ended = [held for held in self.messages() if held.end][:HELD_MAX]
         keys = defaultdict(list)
         for held in ended:
-            keys[held.end, "" if held.end is End.FINISHED else held.reason].append(held.key)
+            keys[held.end, "" if held.end is End.FINISHED else held.reason[:REASON_MAX]].append(
+                held.key
+            )
         for (end, reason), each in keys.items():
             if end is End.FINISHED:
                 queues.finish(self.using, each)

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import logging
 import os
-from datetime import datetime
 from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, Any
 
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.conf import settings
 from django.db import connections
 from django.db.models import F
@@ -25,6 +25,7 @@ from raftdjango.events.sources import local_database
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
+    from datetime import datetime
 
     from django.db.models import QuerySet
 
@@ -41,11 +42,6 @@ DEATHS_MAX = 4
 """A task is put aside when the process that ran it has died this often."""
 PRIORITY_MAX = 255
 HELD = (State.TAKEN, State.RUNNING, State.STARTING)
-
-
-def tasks(using: str) -> QuerySet[QueuedTask]:
-    """Return all messages but the results of `rpc://`."""
-    return _rows(using).filter(expires_ms=None)
 
 
 def send_again(rows: QuerySet[QueuedTask]) -> int:
@@ -73,9 +69,9 @@ def put(using: str, queue: str, message: dict[str, Any], *, expires_ms: int | No
 
 def _eta(headers: dict[str, Any]) -> datetime | None:
     try:
-        eta = datetime.fromisoformat(headers["eta"]).astimezone()
+        eta: datetime = maybe_make_aware(maybe_iso8601(headers["eta"])).astimezone()
         return eta if settings.USE_TZ else timezone.make_naive(eta)
-    except (KeyError, TypeError, ValueError, OverflowError):
+    except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
         return None  # Celery's worker reads the header too, and reports a wrong one.
 
 

@@ -4,22 +4,21 @@ Exchanges and bindings exist only in the process that declares them. A message f
 becomes a row of `queues.py`. A *private* queue, which ends with its listener, has no rows: it
 receives the `notices.py` that its bindings match.
 
-No error of the database is among the transport's `connection_errors`. So kombu neither wraps such
-an error nor repeats the write, which may have been committed.
+There is no connection that could break, so the transport has no `connection_errors`. kombu thus
+never repeats a write, which may have been committed, and a worker never reconnects, which would
+make its pool forget the tasks that run.
 """
 
 # mypy: allow-untyped-calls
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import select
 import socket
 import time
 from collections import deque
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property, partial
 from queue import Empty
@@ -38,6 +37,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import PREFIX, SCHEME, broker_alias, not_replicated, notices, queues
 from raftdjango.celery.broker.holder import ERROR_PAUSE_S, End, Held, Holder
 from raftdjango.celery.broker.worker import LAST_WRITE_S, ThisProcess, defers
+from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.conf import replicated_aliases
 from raftdjango.events.poller import POLL_S
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -106,6 +106,7 @@ class Channel(virtual.Channel):
             self.connection.private.add(queue)
         return queue_declare_ok_t(queue, 0, 0)
 
+    @outside_event_loop
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
         if queue in self.connection.private and queue not in self.connection.inboxes:
             self.connection.inboxes[queue] = notices.Listener(self.using), deque()
@@ -128,12 +129,10 @@ class Channel(virtual.Channel):
 
     # -- publishing ----------------------------------------------------------------------------
 
+    @outside_event_loop
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **kwargs: Any) -> None:
         """Write a message to the queues that it is routed to, or else as a notice."""
         self._inplace_augment_message(message, exchange, routing_key)
-        _outside_event_loop(partial(self._publish, message, exchange, routing_key))
-
-    def _publish(self, message: Any, exchange: str, routing_key: str) -> None:
         if names := self._route(message, exchange, routing_key):
             for name in names:
                 self._put(name, message)
@@ -265,7 +264,14 @@ class Channel(virtual.Channel):
             if (receive := self._receivers.get(held.queue)) is None:
                 holder.end(held, End.RETURNED)
             elif not held.end:
-                receive(loads(held.payload) | {"held": held})
+                try:
+                    receive(loads(held.payload) | {"held": held})
+                except Exception as error:
+                    if holder.gate is None:
+                        raise
+                    # The message would end each worker in turn, and is never blamed for that.
+                    held.reason = repr(error)
+                    holder.end(held, End.REJECTED)
                 return True
         return False
 
@@ -305,6 +311,7 @@ class Transport(virtual.Transport):
 
     Channel = Channel
     driver_type = driver_name = SCHEME
+    connection_errors = channel_errors = ()  # type: ignore[assignment]
     can_parse_url = True  # kombu would put an alias into lower case.
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"})
@@ -358,6 +365,7 @@ class Transport(virtual.Transport):
             return bool(self._pair()[0].recv(4096))
         return False
 
+    @outside_event_loop
     def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
         """Deliver one message, or raise `TimeoutError`."""
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -389,19 +397,3 @@ class Transport(virtual.Transport):
         receiving, timer = self._pair()[0], loop.call_repeatedly(LISTEN_S, poll)
         loop.add_reader(receiving, deliver)
         self._unregister = unregister
-
-
-def _outside_event_loop(write: Callable[[], None]) -> None:
-    """Let async code call `delay()`, as with other brokers. Django refuses queries in its thread."""
-
-    def write_and_close() -> None:
-        try:
-            write()
-        finally:
-            connections.close_all()
-
-    if asyncio._get_running_loop() is None:
-        write()
-    else:
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(write_and_close).result()

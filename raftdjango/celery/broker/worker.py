@@ -9,6 +9,7 @@ from multiprocessing.util import Finalize
 from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps, current_task
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.signals import task_postrun, worker_init, worker_process_init
 from django.db import Error
 
@@ -36,25 +37,27 @@ class ThisProcess:
 
 
 class Step(bootsteps.StartStopStep):  # type: ignore[misc]
-    """A step of the worker's consumer, which Celery starts again whenever it reconnects."""
+    """A step of the worker's consumer. Celery starts it once, since it never reconnects."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
     def __init__(self, consumer: Any, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
         self._consumer, self._pid = consumer, os.getpid()
-        self._holders: list[Holder] = []
+        self._holder: Holder | None = None
         self._run, consumer.on_task_request = consumer.on_task_request, self._on_request
+        consumer.on_decode_error = _raise  # Celery would acknowledge the message, and so lose it.
         ThisProcess.step = self
-        Finalize(None, self._finish, exitpriority=1)  # At the exit of this process, not a child's.
 
     def start(self, consumer: Any) -> None:
         """Give the channel of the tasks a gate."""
         from raftdjango.celery.broker.gate import Gate
 
-        holder = consumer.task_consumer.channel.holder
+        self._holder = holder = consumer.task_consumer.channel.holder
         holder.gate = Gate(holder, consumer.pool, self._run)
-        self._holders = [*(each for each in self._holders if not each.join(0)), holder]
+        # The flush at a shutdown forgets a task that a process has got, but not confirmed yet.
+        consumer.pool.flush = None
+        Finalize(None, _finish, (holder,), exitpriority=1)  # At this process's exit, not a child's.
 
     def _on_request(self, request: Any) -> None:
         message = request.message
@@ -71,7 +74,7 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
             groups = getattr(self._consumer.event_dispatcher, "groups", None)
             if groups and "task" not in groups:
                 return True  # Celery sends these even while events are off.
-        if self._holders and not (holder := self._holders[-1]).is_closed:
+        if (holder := self._holder) is not None and not holder.is_closed:
             holder.notices.append(notice)
             holder.hurry()
         else:  # An outage must keep the worker neither from starting nor from ending.
@@ -81,17 +84,21 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
                 logger.warning("This worker cannot tell the others about itself: %s", error)
         return True
 
-    def _finish(self) -> None:
-        """Wait for the last writes. Without its acknowledgement, a task would run again."""
-        from celery.worker import state
 
-        deadline = time.monotonic() + LAST_WRITE_S
-        for holder in self._holders:
-            holder.close()
-            while not holder.join(0.05) and (
-                time.monotonic() < deadline or (holder.owes() and state.should_terminate is None)
-            ):
-                pass
+def _raise(message: Any, error: Exception) -> None:
+    raise error
+
+
+def _finish(holder: Holder) -> None:
+    """Wait for the last writes. Without its acknowledgement, a task would run again."""
+    from celery.worker import state
+
+    deadline = time.monotonic() + LAST_WRITE_S
+    holder.close()
+    while not holder.join(0.05) and (
+        time.monotonic() < deadline or (holder.owes() and state.should_terminate is None)
+    ):
+        pass
 
 
 def defers(headers: dict[str, Any], put: Callable[[], None]) -> bool:
@@ -113,7 +120,10 @@ def defers(headers: dict[str, Any], put: Callable[[], None]) -> bool:
 def put_deferred(task: Any, **kwargs: Any) -> None:
     """Write what `defers` has put off. A late acknowledgement comes after this."""
     for put in vars(task.request).pop("_raft_deferred", ()):
-        put()
+        try:
+            put()
+        except SoftTimeLimitExceeded:  # Celery would only log it, and acknowledge the task.
+            put()
 
 
 @worker_init.connect

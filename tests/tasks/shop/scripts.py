@@ -134,8 +134,8 @@ def control(command: str, *arguments: Any) -> Any:
     return getattr(current_app.control, command)(*arguments, reply=True, limit=3, timeout=60)
 
 
-def reconnect(worker: str) -> None:
-    current_app.control.broadcast("reconnect", destination=[worker])
+def fail_loop(worker: str) -> None:
+    current_app.control.broadcast("fail_loop", destination=[worker])
 
 
 def next_event(kind: str) -> str:

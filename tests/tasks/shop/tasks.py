@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import amqp
 from celery import shared_task
 from celery.worker.control import control_command
 
@@ -70,10 +69,15 @@ def die() -> None:
 
 
 @control_command()
-def reconnect(state: Any) -> None:
-    """Have a worker take its connection for broken."""
+def fail_loop(state: Any) -> None:
+    """Raise an error in a worker's loop, which ends the worker."""
 
     def fail() -> None:
-        raise amqp.ConnectionError("broken by the test")
+        raise OSError("raised by the test")
 
     state.consumer.call_soon(fail)
+
+
+@shared_task
+def tell_pid() -> None:
+    note("pid", pid=os.getpid())

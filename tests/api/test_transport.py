@@ -270,15 +270,16 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
             await await_until(lambda: n1.group.lost, "undelivered items")
             await await_until(lambda: len(warnings()) >= 4, "both nodes to call and be called")
             assert not n2.group.items
+            # While n1 stops, n2 may hear "not reachable" and a late refusal, and logs both anew.
+            assert len(warnings()) == 4, (
+                "each side's log names both lists, once as the caller and once as the called"
+            )
         finally:
             await n1.stop()
             await n2.stop()
 
     with caplog.at_level("WARNING", "raftdjango.node"):
         asyncio.run(main())
-    assert len(warnings()) == 4, (
-        "each side's log names both lists, once as the caller and once as the called"
-    )
     assert all(f"n3: {n3_url}" in text and "n1: http" in text for text in warnings())
 
 

@@ -35,7 +35,7 @@ $(LOWEST)/.lowest: pyproject.toml tests/lowest.py
 	@$(PYTHON) -P tests/lowest.py > $(LOWEST)/versions.txt
 	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check \
 		--requirement $(LOWEST)/versions.txt \
-		eventlet gevent hypothesis pytest pytest-django pytest-timeout pytest-xdist redis
+		eventlet gevent hypothesis pytest pytest-django pytest-timeout pytest-xdist pyyaml redis
 	@touch $@
 
 $(OLD_SQLITE):

@@ -82,7 +82,11 @@ class WritePath:
     # -- what `Locks` calls and reads, besides two attributes ----------------------------------
 
     def send_lock_message(self, to: str, message: LockMessage) -> None:
-        """Send a message. A KEEP travels with the next, as the leader needs it only at READY."""
+        """Send a message at once, except that a KEEP waits in the queue for the next message.
+
+        The leader needs a holder's row locks only when it asks for them. The node then answers
+        with READY, which takes the queued KEEP along.
+        """
         (self._queue if message.kind == LockMessage.KEEP else self._send)(to, message)
 
     def retry_held(self, proposal_id: bytes) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 
 import hypothesis
 import pytest
+from django.apps import apps
 
 from tests.flushing import quick_flush
 from tests.needs import find
@@ -47,6 +48,19 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for marker in item.iter_markers("needs"):
         for program in marker.args:
             find(program)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None]:
+    """A model that stays in Django's registry fails whichever later test reads all tables."""
+    yield
+    left = [
+        models.pop(name).__qualname__
+        for models in apps.all_models.values()
+        for name, model in list(models.items())
+        if "<locals>" in model.__qualname__
+    ]
+    assert not left, f"Define {left} under isolate_apps()."
 
 
 @pytest.hookimpl(wrapper=True)

@@ -10,6 +10,7 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import models
 from django.db.models import Prefetch, Sum
+from django.test.utils import isolate_apps
 
 from raftdjango.consistency import ConsistentManager, ConsistentQuerySet, linearizable
 from tests.backend.consistency_support import Node, balance, clock, node
@@ -140,13 +141,14 @@ def test_parts_of_one_level(node: Node) -> None:
         assert [account.balance for account in combined] == [7]
 
 
+@isolate_apps("tests.backend")
 def test_managers_offer_the_levels() -> None:
     class Fresh(models.Model):
         objects = ConsistentManager()
         others = ConsistentQuerySet.as_manager()
 
         class Meta:
-            app_label = "nowhere"
+            app_label = "backend"
             managed = False
 
     for manager in (Fresh.objects, Fresh.others):

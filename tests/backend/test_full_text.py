@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from django.db import connection, models, transaction
 from django.test import TestCase
+from django.test.utils import isolate_apps
 
 from raftdjango.exceptions import NotReplicable
 from tests.backend.helpers import raw
@@ -113,6 +114,7 @@ class TestTableOfItsOwn(ProjectTriggers):
         rows = rows_elsewhere("SELECT rowid, name FROM found")
         assert rows == [(1, "a :b % a"), (2, "b :b % b"), (3, "d")]
 
+    @isolate_apps("tests.backend")
     def test_written_by_a_model(self) -> None:
         class Found(models.Model):
             rowid = models.IntegerField(primary_key=True)

@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager, nullcontext
 import pytest
 from django.db import DatabaseError, IntegrityError, connection, models, transaction
 from django.test import TestCase, TransactionTestCase
+from django.test.utils import isolate_apps
 
 from raftdjango.entries import Insert
 from raftdjango.exceptions import NotReplicable
@@ -168,6 +169,7 @@ class TestConsequences(ProjectTriggers):
         "INSERT INTO child VALUES (1, 1), (2, 1), (3, 2)",
     )
 
+    @isolate_apps("tests.backend")
     def test_a_cascade_fires_triggers(self) -> None:
         class Parent(models.Model):
             class Meta:

@@ -66,7 +66,7 @@ def test_every_command() -> None:
 
 def test_what_each_verb_covers() -> None:
     text = (DOCS / "ref/commands.md").read_text().partition("### Several databases and replicas")[2]
-    rows = re.findall(r"^\| (`.+`) \| (.+) \| (.+) \| (.+) \|$", text, re.MULTILINE)
+    rows = re.findall(r"^\| (\[?`.+) \| (.+) \| (.+) \| (.+) \|$", text, re.MULTILINE)
     told = {verb: facts for verbs, *facts in rows for verb in re.findall(r"`(\w+)`", verbs)}
     assert told.keys() == BY_VERB.keys()
     for verb, (covers, with_all, on_replica) in told.items():

@@ -13,6 +13,7 @@ from raftdjango.conf import database_path, get_settings, group_of, replicated_al
 from raftdjango.files.progress import no_progress
 from raftdjango.ops import backup, rehearsal
 from raftdjango.ops.audit_trail import note_backup
+from raftdjango.ops.nightly_files import nightly_files
 from raftdjango.ops.restore import begin_restore
 from raftdjango.ops.verify import begin_verify, compare_members
 
@@ -39,7 +40,7 @@ def back_up(folder: str, keep: int = 14) -> list[str]:
         note_backup(alias, index, str(target), asked_by="the nightly maintenance")
         written.append(str(target))
         # Old backups are deleted only after a new one is known to be restorable.
-        for old in sorted(Path(folder).glob(f"{name}-[0-9]*T[0-9]*.sqlite3"))[:-keep]:
+        for old in nightly_files(Path(folder), name)[:-keep]:
             old.unlink()
     return written
 

@@ -16,10 +16,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+def nightly_files(folder: Path, group: str) -> list[Path]:
+    """Return a group's backups, the oldest first. Those of "shop-2" are none of "shop"."""
+    return sorted(folder.glob(f"{group}-{'[0-9]' * 8}T[0-9]*.sqlite3"))
+
+
 def newest_file(folder: Path, group: str) -> Path | None:
     """Return a group's newest backup, unless its database began empty after an earlier one."""
-    files = sorted(folder.glob(f"{group}-[0-9]*T[0-9]*.sqlite3"))
-    if not files:
+    if not (files := nightly_files(folder, group)):
         return None
     newest = files[-1]
     for earlier in reversed(files[:-1]):

@@ -289,7 +289,7 @@ def test_a_verb_for_one_database_names_the_command_for_all(site, tmp_path, verb)
 
 def test_a_folder_of_the_nightly_maintenance_gives_its_newest_files(tmp_path):
     names = ["default-20250601T030000", "default-20250602T030000", "other-20250602T030001", "other"]
-    for name in names:
+    for name in (*names, "default-3-20250601T030002"):  # The last is of another database.
         (tmp_path / f"{name}.sqlite3").touch()
     parts = RestoreVerb("default", Dialog(), all=True).for_each(ALIASES, str(tmp_path))
     assert [part.options.file for part in parts] == [f"{tmp_path}/{n}.sqlite3" for n in names[1::2]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -20,6 +21,24 @@ def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transact
     ):
         back_up(str(tmp_path), keep=1)
     assert list(tmp_path.iterdir()) == [old]
+
+
+def test_the_backups_of_a_database_with_a_similar_name_do_not_count(tmp_path):
+    old, *others = (
+        tmp_path / f"{group}-20200101T000000000000.sqlite3"
+        for group in ("default", "default-1", "default-3")
+    )
+    for file in (old, *others):
+        file.touch()
+    with (
+        patch.object(tasks, "backup") as backup,
+        patch.object(tasks, "begin_restore"),
+        patch.object(tasks, "note_backup"),
+    ):
+        backup.backup_order.return_value = ["default"]
+        backup.back_up.side_effect = lambda database, target, progress: target.touch()
+        (new,) = back_up(str(tmp_path), keep=1)
+    assert set(tmp_path.iterdir()) == {Path(new), *others}
 
 
 def test_a_difference_is_told_with_its_database():

@@ -12,6 +12,7 @@ import shutil
 import sqlite3
 from contextlib import closing, contextmanager
 from datetime import datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
@@ -48,7 +49,6 @@ from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_st
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
     from raftdjango.conf import Settings
 
@@ -97,16 +97,22 @@ def read_surviving_state(alias: str, progress: Progress = no_progress) -> Surviv
                 )
             if store.last_index > state.applied_index:
                 last_term, last_index = store.term(store.last_index), store.last_index
-    last_written = max(path.stat().st_mtime for path in database.parent.glob(f"{database.name}*"))
     return SurvivingState(
         alias,
         database,
         state.applied_index,
         last_index,
         last_term,
-        datetime.fromtimestamp(last_written).astimezone(),
+        _last_written(database),
         others,
     )
+
+
+def _last_written(database: Path) -> datetime:
+    """Return the time of the last commit. Mere reading touches `-shm`, and makes an empty `-wal`."""
+    wal = Path(f"{database.resolve()}-wal")
+    files = [database, wal] if wal.exists() and wal.stat().st_size else [database]
+    return datetime.fromtimestamp(max(each.stat().st_mtime for each in files)).astimezone()
 
 
 def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -87,6 +88,17 @@ def test_a_damaged_database_is_refused_and_another_members_takes_its_place(clust
         shutil.copy(path, cluster["n1"].folder)
     recover(cluster, "n1")
     assert_goes_on(notes)
+
+
+@pytest.mark.parametrize("is_checkpointed", [False, True])
+def test_looking_at_the_database_does_not_count_as_its_last_write(cluster, notes, is_checkpointed):
+    if is_checkpointed:
+        damage.checkpoint(cluster.database("n1"))
+    for path in cluster["n1"].folder.glob("db.*"):
+        os.utime(path, (10**9, 10**9))
+    for _ in range(2):
+        found = run_command(cluster["n1"], recovering.read_surviving_state, GROUP)
+        assert found.last_written.timestamp() == 10**9
 
 
 def test_what_the_log_alone_holds_comes_too(cluster, notes):

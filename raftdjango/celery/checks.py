@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery import current_app
 from django.conf import settings
@@ -12,19 +12,12 @@ from raftdjango.celery.broker import broker_alias, not_replicated
 from raftdjango.checks.messages import error, warning
 from raftdjango.conf import replicated_aliases
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from django.apps import AppConfig
-
 LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
 """The kombu transports that delete a message before its task has run, even with `acks_late`."""
 
 
 @register("raftdjango")
-def check_broker(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_broker(**kwargs: Any) -> list[CheckMessage]:
     """Refuse a wrong database (E082). Unless `DEBUG` is on, warn of a lossy broker (W081)."""
     if (alias := broker_alias()) is not None:
         return [] if alias in replicated_aliases() else [error("E082", *not_replicated(alias))]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
@@ -17,16 +17,9 @@ from raftdjango.conf import group_of, replicated_aliases
 from raftdjango.files.places import FIT_PLACES, Folder, get_storage, is_alias, why_unfit
 from raftdjango.files.privacy import PUBLIC_STORAGES, way_to_privacy, why_public
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from django.apps import AppConfig
-
 
 @register(Tags.compatibility)
-def check_archive(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_archive(**kwargs: Any) -> list[CheckMessage]:
     """Check that the archive's place is private and fit, without calling it (E018, W005, W006)."""
     if not (where := LenientSettings().valid.get("ARCHIVE")):
         return []

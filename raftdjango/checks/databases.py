@@ -22,9 +22,8 @@ from raftdjango.shards.databases import all_shards, is_sharded
 from raftdjango.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
-    from django.apps import AppConfig
     from django.db.backends.base.base import BaseDatabaseWrapper
     from django.db.models import Model
 
@@ -34,9 +33,7 @@ ONLY_AT_RUN_TIME = "A raftnode and its workers need it, not the checks."
 
 
 @register(Tags.models)
-def check_databases(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_databases(**kwargs: Any) -> list[CheckMessage]:
     """Check SQLite, files and models (E021-E025, E035, E036, W021, W022, W035, W036)."""
     with inside(next(iter(all_shards()), None)):  # One shard stands for all.
         return [*_check_sqlite(), *_check_files(), *_check_reset_db(), *_check_models()]
@@ -94,9 +91,7 @@ def _check_reset_db() -> Iterator[CheckMessage]:
 
 
 @register("raftdjango")
-def check_contents(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_contents(**kwargs: Any) -> list[CheckMessage]:
     """Warn of a database file that has tables but belongs to no cluster (W023).
 
     This check has a tag that `raftnode` does not run, because that command reports the same itself.

@@ -19,9 +19,8 @@ from raftdjango.checks.validators import (
 from raftdjango.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
-    from django.apps import AppConfig
 
 SOCKET_PATH_BYTES_MAX = 107 if sys.platform.startswith("linux") else 103
 OPTION_KEYS = {"group"}
@@ -29,9 +28,7 @@ OPTION_KEYS = {"group"}
 
 
 @register(Tags.compatibility)
-def check_folders(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_folders(**kwargs: Any) -> list[CheckMessage]:
     """Check `OPTIONS["raft"]`, the groups' names and `DATA_DIR` (E012-E015, E017)."""
     return [*_check_groups(), *_check_data_dir(LenientSettings())]
 

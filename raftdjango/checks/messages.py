@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from django.core.checks import CheckMessage, Error, Warning  # noqa: A004
-
-if TYPE_CHECKING:
-    pass
 
 
 def error(number: str, message: str, hint: str) -> CheckMessage:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
@@ -10,11 +10,6 @@ from django.utils.module_loading import import_string
 
 from raftdjango.checks.messages import warning
 from raftdjango.middleware import ReadYourWritesMiddleware, RetryMiddleware
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from django.apps import AppConfig
 
 MAY_USE_DATABASE = frozenset(
     {
@@ -37,9 +32,7 @@ CSRF = "django.middleware.csrf.CsrfViewMiddleware"
 
 
 @register(Tags.compatibility)
-def check_middleware(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_middleware(**kwargs: Any) -> list[CheckMessage]:
     """Warn if `RetryMiddleware` is not last (W061), or `ReadYourWritesMiddleware` late (W062)."""
     names = list(django_settings.MIDDLEWARE or ())
     return [*_retry_is_last(names), *_read_your_writes_is_first(names)]

@@ -14,18 +14,15 @@ from raftdjango.checks.validators import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
-    from django.apps import AppConfig
 
 SECRET_BYTES_MIN = 16
 HOW_TO_MAKE_ONE = "python -c 'import secrets; print(secrets.token_urlsafe(32))'"
 
 
 @register(Tags.security)
-def check_secret(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_secret(**kwargs: Any) -> list[CheckMessage]:
     """Report a missing or short secret, which lets other machines pose as nodes (E041, W046)."""
     settings = LenientSettings()
     return [*_check_missing(settings), *_check_short(settings)]
@@ -63,9 +60,7 @@ def _check_short(settings: LenientSettings) -> Iterator[CheckMessage]:
 
 
 @register(Tags.security, deploy=True)
-def check_deployment(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_deployment(**kwargs: Any) -> list[CheckMessage]:
     """Warn of settings that are right for development and wrong in production (W041-W045)."""
     settings = LenientSettings()
     found = []

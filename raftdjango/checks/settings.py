@@ -24,15 +24,11 @@ from raftdjango.client.replica_marker import is_replica
 from raftdjango.testing.creation import has_test_databases
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from django.apps import AppConfig
+    from collections.abc import Iterator
 
 
 @register(Tags.compatibility)
-def check_settings(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_settings(**kwargs: Any) -> list[CheckMessage]:
     """Check the keys, the nodes, the timers and `INSTALLED_APPS` (E001-E008, E016, W001-W004)."""
     settings = LenientSettings()
     if not settings.is_dictionary:

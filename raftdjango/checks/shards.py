@@ -22,9 +22,8 @@ from raftdjango.shards.keys import SET_UP, is_set_up
 from raftdjango.system_tables.schema import project_tables_and_views
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Iterator
 
-    from django.apps import AppConfig
 
 MOVE_ROWS = (
     'Copy the rows into the shards and drop those tables, as "Shard an app that has rows" in the '
@@ -33,9 +32,7 @@ MOVE_ROWS = (
 
 
 @register(Tags.models)
-def check_shards(
-    app_configs: Sequence[AppConfig] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_shards(**kwargs: Any) -> list[CheckMessage]:
     """Check the shards, if there are any (E026-E029, W024, W026)."""
     if not all_shards():
         return []

@@ -89,34 +89,28 @@ def url_problem(url: Any) -> str:
     """Return what is wrong with a node's URL, or an empty string."""
     if not isinstance(url, str):
         return "it is not a string"
+    return _address_problem(url, is_url=True)
+
+
+def listen_problem(listen: str) -> str:
+    """Return what is wrong with the value of `LISTEN`, or an empty string."""
+    return _address_problem(f"//{listen}", is_url=False)
+
+
+def _address_problem(address: str, *, is_url: bool) -> str:
     try:
-        parts = urlsplit(url)
+        parts = urlsplit(address)
         port = parts.port
     except ValueError as error:
         return str(error)
-    if parts.scheme not in {"http", "https"}:
+    if is_url and parts.scheme not in {"http", "https"}:
         return "it must begin with http:// or https://"
     if not parts.hostname:
         return "it has no host"
     if not port:
         return "it has no port"
-    if parts.path not in {"", "/"} or parts.query or parts.fragment or parts.username:
-        return "it may have nothing but a host and a port"
-    return ""
-
-
-def listen_problem(listen: str) -> str:
-    """Return what is wrong with the value of `LISTEN`, or an empty string."""
-    try:
-        parts = urlsplit(f"//{listen}")
-        port = parts.port
-    except ValueError as error:
-        return str(error)
-    if not parts.hostname:
-        return "it has no host"
-    if not port:
-        return "it has no port"
-    if parts.path or parts.query or parts.fragment or parts.username:
+    has_path = parts.path and not (is_url and parts.path == "/")
+    if has_path or parts.query or parts.fragment or parts.username:
         return "it may have nothing but a host and a port"
     return ""
 

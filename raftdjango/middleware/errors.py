@@ -5,17 +5,15 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.http import HttpResponse, JsonResponse
 from django.template import TemplateDoesNotExist, loader
 from django.utils.translation import gettext
 
 from raftdjango.client.own_writes import Record, recording
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.middleware.base import Middleware
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
 
@@ -24,23 +22,14 @@ logger = logging.getLogger("raftdjango.requests")
 RECORD_ATTRIBUTE = "_raftdjango_written"
 
 
-class ClusterErrorMiddleware:
+class ClusterErrorMiddleware(Middleware):
     """Tells the client whether to send a request again, if its view could not write.
 
     `ClusterUnavailable` becomes 503, and `CommitUncertain` becomes 504. The response has
     `Retry-After` only if the request has certainly saved nothing.
     """
 
-    sync_capable = True
-    async_capable = True
-
     retry_after_s: ClassVar[int] = 5
-
-    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
-        self.get_response = get_response
-        self._async = iscoroutinefunction(get_response)
-        if self._async:
-            markcoroutinefunction(self)
 
     def __call__(self, request: HttpRequest) -> Any:
         """Get the response, and record meanwhile what the request writes."""

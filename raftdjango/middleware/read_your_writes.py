@@ -12,7 +12,7 @@ import sqlite3
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core import signing
 from django.db import connections
@@ -24,10 +24,9 @@ from raftdjango.client.own_writes import recording
 from raftdjango.conf import group_of, is_shard, replicated_aliases
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ReplicationError
+from raftdjango.middleware.base import Middleware
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
 
@@ -42,15 +41,12 @@ CLUSTER_PAGE_WAIT_S = 0.25
 STATE_SQL = "SELECT cluster_id, applied_index FROM main.raftdjango_state"
 
 
-class ReadYourWritesMiddleware:
+class ReadYourWritesMiddleware(Middleware):
     """Makes a request wait until this machine shows the client's earlier writes.
 
     Put it first in `MIDDLEWARE`, so that all reads come after it. Subclass it to change its
     attributes.
     """
-
-    sync_capable = True
-    async_capable = True
 
     header: ClassVar[str] = "Raft-Position"
     cookie_name: ClassVar[str | None] = "raft_position"
@@ -65,12 +61,6 @@ class ReadYourWritesMiddleware:
     """Whether requests that only read get a token too. Then no user ever sees an older state on
     another machine, at the cost of a query and a cookie for each response.
     """
-
-    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
-        self.get_response = get_response
-        self._async = iscoroutinefunction(get_response)
-        if self._async:
-            markcoroutinefunction(self)
 
     def __call__(self, request: HttpRequest) -> Any:
         """Wait for the indexes in the request's token, get the response, and add a new token."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connections
 from django.http import HttpResponse
@@ -18,6 +18,7 @@ from django.http.request import UnreadablePostError
 from raftdjango.client.own_writes import Record, recording
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import TransactionConflict
+from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.decorators import retry_choice
 from raftdjango.middleware.saved_request import SavedRequest
 from raftdjango.transaction.retry import immediate, prepare_next
@@ -37,27 +38,18 @@ PARTLY_COMMITTED = (
 )
 
 
-class RetryMiddleware:
+class RetryMiddleware(Middleware):
     """Runs a view again if it raises `TransactionConflict`.
 
     Put it last in `MIDDLEWARE`, because later middleware runs again with the view. Subclass it to
     change its attributes.
     """
 
-    sync_capable = True
-    async_capable = True
-
     methods: ClassVar[frozenset[str]] = frozenset({"GET", "HEAD", "OPTIONS", "PUT", "DELETE"})
     """The methods that are retried without a decorator. HTTP defines these as idempotent."""
     attempts: ClassVar[int] = 5
     exclusive_after: ClassVar[int] = 3
     """After this many conflicts the view runs in the mode IMMEDIATE: see `atomic_retry`."""
-
-    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
-        self.get_response = get_response
-        self._async = iscoroutinefunction(get_response)
-        if self._async:
-            markcoroutinefunction(self)
 
     def __call__(self, request: HttpRequest) -> Any:
         """Run the view until `process_exception` notes no conflict."""

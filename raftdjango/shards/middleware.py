@@ -4,29 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from asgiref.sync import sync_to_async
 
+from raftdjango.middleware.base import Middleware
 from raftdjango.shards.current import inside
 from raftdjango.shards.keys import shard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from uuid import UUID
 
     from django.http import HttpRequest
 
 
-class ShardMiddleware:
+class ShardMiddleware(Middleware):
     """Runs each request inside `shard(key)`. A subclass says how a request names its key."""
-
-    sync_capable = True
-    async_capable = True
-
-    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
-        self.get_response = get_response
-        self._async = iscoroutinefunction(get_response)
-        if self._async:
-            markcoroutinefunction(self)
 
     def get_key(self, request: HttpRequest) -> str | int | UUID | None:
         """Return the request's key, or None if it has none. This may query, also under ASGI."""

@@ -12,6 +12,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from django.utils.translation import gettext, gettext_lazy
 
+from raftdjango.files.transfer import CHUNK_BYTES
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
 
 HEADER = b"SQLite format 3\0"
 SAMPLE_BYTES = 4096
-CHUNK_BYTES = 1024 * 1024
 COMPRESSIONS: dict[bytes, Callable[[IO[bytes]], Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
 from enum import Enum
@@ -14,6 +13,8 @@ from django.core.files import File
 
 from raftdjango.consistency import linearizable
 from raftdjango.files.durable import replacing
+from raftdjango.files.progress import no_progress
+from raftdjango.files.transfer import digest_of
 from raftdjango.storage.bucket import normalized
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ def _import_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> O
     if normalized(name) != name:
         raise LeftOut("a name in the storage cannot have a backslash")
     if bucket.exists(name):
-        if bucket.find(name).sha256 == _sha256(path):
+        if bucket.find(name).sha256 == digest_of(path, no_progress).hex():
             return Outcome.SAME
         if not overwrite:
             raise LeftOut("the storage has another file of this name; --overwrite replaces it")
@@ -77,7 +78,7 @@ def export_folder(folder: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[
 def _export_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> Outcome:
     file = bucket.find(name)
     if path.exists():
-        if _sha256(path) == file.sha256:
+        if digest_of(path, no_progress).hex() == file.sha256:
             return Outcome.SAME
         if not overwrite:
             raise LeftOut("the folder has another file of this name; --overwrite replaces it")
@@ -98,8 +99,3 @@ def _attempt(
         return name, Outcome.LEFT_OUT, error.strerror or str(error)
     except (LeftOut, SuspiciousFileOperation) as error:
         return name, Outcome.LEFT_OUT, str(error)
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()

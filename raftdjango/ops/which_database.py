@@ -9,14 +9,13 @@ from __future__ import annotations
 import zlib
 from contextlib import closing, suppress
 from sqlite3 import Error
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.apps import apps
-from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, router
 from django.utils.translation import gettext
 
-from raftdjango.checks.storages import BACKEND
+from raftdjango.checks.storages import databases_of_storages
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, group_of, replicated_aliases
 from raftdjango.ops.errors import CommandRefused
@@ -82,12 +81,7 @@ def _possible_tables(alias: str) -> set[str]:
         return {each._meta.db_table for each in models if router.allow_migrate_model(db, each)}
 
     tables = allowed(alias)
-    storages: dict[str, Any] = settings.STORAGES
-    if any(
-        each.get("BACKEND") == BACKEND
-        and (each.get("OPTIONS") or {}).get("database", "files") == alias
-        for each in storages.values()
-    ):
+    if alias in databases_of_storages().values():
         # The database of uploads needs no router, so none keeps the models out of it.
         tables -= allowed(DEFAULT_DB_ALIAS) if alias != DEFAULT_DB_ALIAS else set()
         tables.add("raft_file")

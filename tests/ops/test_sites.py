@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 from django.core.management import CommandError, call_command
 
+from raftdjango.checks.storages import BACKEND
 from raftdjango.entries import MigrationLock, Restore, WriteSet
 from raftdjango.files.progress import no_progress
 from raftdjango.ops import as_of, sites, timelines, which_database
@@ -237,7 +238,7 @@ def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
 def test_a_restore_says_that_it_leaves_the_files_of_its_rows(
     settings, tmp_path, restore_one, alias, has_files
 ):
-    storage = {"BACKEND": which_database.BACKEND, "OPTIONS": {"database": "other"}}
+    storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
     settings.STORAGES = settings.STORAGES | {"default": storage}
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "tests.ops.store"]
     table = "store_scan" if has_files else "note"
@@ -369,7 +370,7 @@ def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
     monkeypatch.setattr(which_database, "database_path", lambda alias: tmp_path / alias)
     settings.DATABASE_ROUTERS = [SessionsApart()] * (setup == "router")
     if setup == "uploads":
-        storage = {"BACKEND": which_database.BACKEND, "OPTIONS": {"database": "other"}}
+        storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
         settings.STORAGES = settings.STORAGES | {"default": storage}
     with closing(sqlite3.connect(tmp_path / "old")) as old:
         old.executescript("".join(f"CREATE TABLE {name} (id);" for name in tables.split()))

@@ -16,7 +16,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import MomentMissing, pieces
-from raftdjango.archive.errors import PieceDamaged, PieceMissing
 from raftdjango.archive.writing import in_segments, write_segment
 
 if TYPE_CHECKING:
@@ -123,7 +122,7 @@ class SegmentWriter:
         while self.end is not None and self.end != self._written:
             if self.is_guess and self.would_leave_gap:
                 self._fork(0)  # After a gap, no reader could tell two histories apart.
-            elif self._is_whole(self.end):
+            elif self.timeline.is_sound(self.end):  # Its writer may have died while it wrote.
                 break
             self.look()
         feed, after, last = self._feed, self.index, self._feed.last_index
@@ -218,14 +217,6 @@ class SegmentWriter:
 
     def _exists(self, piece: Piece) -> bool:
         return piece not in self.timeline.unusable and self.timeline.place.exists(piece.name)
-
-    def _is_whole(self, piece: Piece) -> bool:
-        """Check the last file of another writer, which may have died while it wrote."""
-        try:
-            self.timeline.check(piece)
-        except (PieceDamaged, PieceMissing):
-            return False
-        return True
 
     def _fork(self, same_at_most: int) -> None:
         former = self.timeline

@@ -128,10 +128,6 @@ def _place(storage: Any) -> object:
     return getattr(storage, "bucket_name", None), getattr(storage, "location", None)
 
 
-def _row_sql(gone: GoneRows, table: str) -> str:
-    return " || ', ' || ".join(f"quote(n.{quote(name)})" for name in gone.now[table].key_names)
-
-
 def _coming_sql(gone: GoneRows, table: str) -> str:
     return (
         f"FROM {gone.of(table)} AS g JOIN main.{quote(table)} AS n"
@@ -142,7 +138,7 @@ def _coming_sql(gone: GoneRows, table: str) -> str:
 def _rows(gone: GoneRows, table: str, column: str) -> Iterator[tuple[str, str]]:
     """Yield the rows that come back with a file, each with the name of that."""
     name = f"n.{quote(column)}"
-    sql = f"SELECT {_row_sql(gone, table)}, {name} {_coming_sql(gone, table)} AND {name} != ''"
+    sql = f"SELECT {gone.key_text(table, 'n')}, {name} {_coming_sql(gone, table)} AND {name} != ''"
     for key, value in gone.connection.execute(sql):
         yield f"{gone.now[table].name} {key}", str(value)
 
@@ -168,7 +164,7 @@ def _new_users(
             key = ", ".join(map(quote, gone.now[other].key_names))
             stayed = f"({key}) NOT IN (SELECT {key} FROM {gone.of(other)})"
         for key, file, is_shared in gone.connection.execute(
-            f"SELECT {_row_sql(gone, other)}, {name}, {has_kept} FROM main.{quote(other)} AS n"
+            f"SELECT {gone.key_text(other, 'n')}, {name}, {has_kept} FROM main.{quote(other)} AS n"
             f" WHERE {name} IN ({wanted}) AND {stayed}"
         ):
             users[file] = f"{gone.now[other].name} {key}"

@@ -77,6 +77,15 @@ class GoneRows:
         names = self.now[table].key_names
         return f"({column_list(one, names)}) = ({column_list(other, names)})"
 
+    def key_text(self, table: str, alias: str) -> str:
+        """Return the SQL that spells a row's key for the operator."""
+        names = self.now[table].key_names
+        return " || ', ' || ".join(f"quote({alias}.{quote(name)})" for name in names)
+
+    def coming_tables(self) -> list[str]:
+        """Return the tables to which rows come back."""
+        return [table for table in self.compared if self.count(table, COMING)]
+
     def common_columns(self, table: str) -> list[str]:
         """Return the columns that can be written, and that the table had then as well."""
         old = {fold_case(column.name) for column in self.old[table].all_columns}

@@ -181,11 +181,8 @@ class Plan:
         for table in self._named:
             self.gone.mark(table, CHOSEN, "1")
         self.gone.spread(CHOSEN, self._named, steps, among="1")
-        for table in self._coming_tables():
+        for table in self.gone.coming_tables():
             self._refuse_renamed_columns(table)
-
-    def _coming_tables(self) -> list[str]:
-        return [table for table in self.gone.compared if self.gone.count(table, COMING)]
 
     def _changed_columns(self, table: str) -> tuple[list[str], list[str]]:
         """Return the columns that the table has gained, and those that it has lost."""
@@ -218,7 +215,7 @@ class Plan:
 
     def _try_out(self) -> bool:
         """Insert the rows into the copy. If some do not fit, leave them out and return False."""
-        tables = self._coming_tables()
+        tables = self.gone.coming_tables()
         self._unlinked.clear()
         for table in tables:
             self._execute(self._insert_sql(table, "IGNORE", COMING))
@@ -333,8 +330,7 @@ class Plan:
 
     def _examples(self, table: str, where: str) -> list[tuple[int, str]]:
         """Return the number and the name of the first rows that meet a condition."""
-        definition = self.gone.now[table]
-        key = " || ', ' || ".join(f"quote(g.{quote(name)})" for name in definition.key_names)
+        definition, key = self.gone.now[table], self.gone.key_text(table, "g")
         rows = self._execute(
             f"SELECT {NUMBER}, {key} FROM {self.gone.of(table)} AS g WHERE {COMING} AND {where}"
             f" ORDER BY {NUMBER} LIMIT {EXAMPLES_MAX}"
@@ -392,7 +388,7 @@ class Plan:
         for count, table, text in self._counted_notes():
             if count:
                 yield f"{self.gone.now[table].name}: {text} ({count:,})."
-        for table in self._coming_tables():
+        for table in self.gone.coming_tables():
             added, removed = self._changed_columns(table)
             text = (
                 gettext("%(table)s: the new columns %(names)s get their default, or NULL.")
@@ -407,7 +403,7 @@ class Plan:
             }
 
     def _counted_notes(self) -> Iterator[tuple[int, str, str]]:
-        gone, coming = self.gone, self._coming_tables()
+        gone, coming = self.gone, self.gone.coming_tables()
         # `file_notes()` speaks of files, and not of their rows.
         for table in [each for each in gone.compared if each != PIECES]:
             text = gettext("other rows are gone too, and come back only if you name this table")

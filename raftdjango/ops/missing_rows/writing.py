@@ -62,7 +62,7 @@ class RowWriter:
         self._plan = plan
         self._gone = plan.gone
         self._scratch: sqlite3.Connection = plan.gone.connection
-        tables = [name for name in plan.gone.compared if plan.gone.count(name, COMING)]
+        tables = plan.gone.coming_tables()
         # A file appears whole or not at all, so it comes after its pieces, however many they are.
         self._tables = sorted(tables, key=lambda name: name == FILES)
         self._links = [

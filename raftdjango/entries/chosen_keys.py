@@ -1,4 +1,4 @@
-"""Encodes that a legacy write-set uses auto-increment keys that its worker chose without a lease.
+"""Reads the marker of a legacy write-set whose worker chose auto-increment keys without a lease.
 
 The marker is a `ValidatedRead` of the key allocator's table, with the user's table and the first
 chosen key as its key. The applier accepts the write-set if no key from there on has been leased or
@@ -30,11 +30,6 @@ def with_remedy(message: str) -> str:
         "was written. Give rows keys of your own, or remove that row and lower the table's number "
         "in sqlite_sequence."
     )
-
-
-def keys_chosen(table: str, first: int) -> ValidatedRead:
-    """Return the marker that says that a write-set uses the keys of `table` from `first` on."""
-    return ValidatedRead(_TABLE, (table, first), b"")
 
 
 def keys_chosen_by(operation: Operation) -> tuple[str, int] | None:

@@ -22,7 +22,6 @@ from raftdjango.entries import (
     VerdictKind,
     row_digest,
 )
-from raftdjango.entries.chosen_keys import keys_chosen
 from tests.applier.replica import Replica, sql
 
 if TYPE_CHECKING:
@@ -41,6 +40,12 @@ REBUILD = (
     "DROP TABLE auto",
     "ALTER TABLE new__auto RENAME TO auto",
 )
+
+
+def keys_chosen(table: str, first: int) -> ValidatedRead:
+    """Return the marker by which a legacy worker said that it uses the keys from `first` on."""
+    allocator = Table("raftdjango_key", ("table_name", "next_key"), (0, 1))
+    return ValidatedRead(allocator, (table, first), b"")
 
 
 def lease(node: Replica, table: str = "auto", count: int = 10) -> int:

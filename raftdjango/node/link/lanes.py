@@ -401,7 +401,7 @@ class Lane:
         """Pass items from the peer on to the transport, which may raise `PeerRefused`."""
         self._owner.deliver(sender, items)
 
-    def on_writable(self, stream: PeerStream) -> None:
+    def on_writable(self) -> None:
         """Resume sending, because a stream accepts data again."""
         self.flush()
 

@@ -28,7 +28,6 @@ import hashlib
 import hmac
 import itertools
 import os
-from collections import OrderedDict
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
@@ -203,7 +202,7 @@ class Signer:
         self._key = _key(secret) if secret else b""
         self._accepted = [self._key, *map(_key, fallbacks)] if secret else []
         self.boot = os.urandom(16)
-        self._windows: OrderedDict[tuple[str, bytes], ReplayWindow] = OrderedDict()
+        self._windows: dict[tuple[str, bytes], ReplayWindow] = {}
         self._counter = itertools.count(1)
 
     def _mac(self, key: bytes, what: str, path: str, text: str, body: bytes) -> str:

@@ -58,7 +58,7 @@ class StreamOwner(Protocol):
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
         """Handle items from the peer, or raise `PeerRefused` to end the stream."""
 
-    def on_writable(self, stream: PeerStream) -> None:
+    def on_writable(self) -> None:
         """Resume sending, because the stream accepts data again."""
 
     def on_end(self, stream: PeerStream, code: str, why: str) -> None:
@@ -206,7 +206,7 @@ class PeerStream(SignedStream):
         super().write(batch)
 
     def _on_writable(self) -> None:
-        self._owner.on_writable(self)
+        self._owner.on_writable()
 
     def _on_end(self, code: str, why: str) -> None:
         self._owner.on_end(self, code, why)

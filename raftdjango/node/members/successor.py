@@ -42,10 +42,6 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.members import MemberRow
 
 SUCCESSOR = "successor"
-JOINS_ANEW = (
-    "it does not vote, and joins as a new member, which a majority of the members has to allow "
-    "without it"
-)
 
 
 class Successor:

@@ -9,11 +9,7 @@ from hmac import compare_digest
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, cast
 
-from rest_framework.authentication import (
-    BaseAuthentication,
-    BasicAuthentication,
-    get_authorization_header,
-)
+from rest_framework.authentication import BasicAuthentication, get_authorization_header
 from rest_framework.exceptions import AuthenticationFailed, Throttled
 
 from raftdjango.api.errors import RequestRefused, unknown_group
@@ -85,11 +81,6 @@ def find_group(request: HttpRequest, name: str) -> Group:
     return cast("Group", served)
 
 
-def group_of_request(request: Request) -> Group:
-    """Return the group that the request's path names."""
-    return find_group(request._request, request.parser_context["kwargs"]["group"])
-
-
 def verify(request: HttpRequest, signing: Transport | Source) -> Envelope:
     """Check the request's `Authorization: Raft ...` header against its path and body.
 
@@ -99,26 +90,6 @@ def verify(request: HttpRequest, signing: Transport | Source) -> Envelope:
     if not header.startswith(SIGNED):
         raise SignatureRefused("unsigned", "Only peers may ask this, signed as 'Raft 1 ...'.")
     return signing.signer.verify_request(request.method or "", request.path, header, request.body)
-
-
-class PeerAuthentication(BaseAuthentication):
-    """Authenticates a peer by its signature."""
-
-    def authenticate(self, request: Request) -> tuple[PeerUser, Envelope] | None:
-        """Return the peer, or None for an unsigned request. A bad signature raises
-        `SignatureRefused`.
-        """
-        http_request = request._request
-        if not http_request.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNED):
-            return None
-        server: HttpServer = http_request.META[REQUEST_KEY]
-        transport = group_of_request(request).state.transport
-        envelope = server.on_loop(lambda: verify(http_request, transport))
-        return PeerUser(envelope.sender.node_id), envelope
-
-    def authenticate_header(self, request: Request) -> str:
-        """Return the `WWW-Authenticate` header of a 401 response."""
-        return SCHEME
 
 
 class StaffAuthentication(BasicAuthentication):
@@ -164,4 +135,10 @@ class StaffOrPeerAuthentication(StaffAuthentication):
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
         """Return the peer or the user. A bad signature raises `SignatureRefused`."""
-        return PeerAuthentication().authenticate(request) or super().authenticate(request)
+        http_request = request._request
+        if not http_request.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNED):
+            return super().authenticate(request)
+        server: HttpServer = http_request.META[REQUEST_KEY]
+        group = find_group(http_request, request.parser_context["kwargs"]["group"])
+        envelope = server.on_loop(lambda: verify(http_request, group.state.transport))
+        return PeerUser(envelope.sender.node_id), envelope

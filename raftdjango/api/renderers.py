@@ -32,19 +32,12 @@ class BatchRenderer(BaseRenderer):
     def render(
         self, data: Any, accepted_media_type: str | None = None, renderer_context: Any = None
     ) -> bytes:
-        """Return a serialized batch unchanged, and an error's dictionary as JSON."""
+        """Return bytes unchanged, and an error's dictionary as JSON."""
         return data if isinstance(data, bytes) else json.dumps(data).encode()
 
 
-class TextRenderer(BaseRenderer):
+class TextRenderer(BatchRenderer):
     """Renders Prometheus' text format. Errors are rendered as JSON."""
 
     media_type = "text/plain; version=0.0.4; charset=utf-8"
     format = "txt"
-    charset = None
-
-    def render(
-        self, data: Any, accepted_media_type: str | None = None, renderer_context: Any = None
-    ) -> bytes:
-        """Return a string as UTF-8, and an error's dictionary as JSON."""
-        return data.encode() if isinstance(data, str) else json.dumps(data).encode()

@@ -177,11 +177,8 @@ class StreamView(SignedView):
         return response
 
 
-class EntriesView(EndpointView):
+class EntriesView(SignedView):
     """`POST <group>/entries`: a replica asks a member or another replica for a stream."""
-
-    http_method_names = ["post"]
-    renderer_classes = (BatchRenderer,)
 
     def post(self, request: Request, group: str) -> Response:
         """Respond with status 101, and hand the connection to the group's `Source`."""
@@ -198,10 +195,6 @@ class EntriesView(EndpointView):
         assert envelope is not None
         _sign(response, source, envelope, http_request.path)
         return response
-
-    def get_authenticate_header(self, request: Request) -> str:
-        """Return the `WWW-Authenticate` header of a 401 response."""
-        return SCHEME
 
 
 class CallView(SignedView):
@@ -253,7 +246,7 @@ class MetricsView(EndpointView):
         if (certificate := self.server.certificate) is not None:
             self.server.on_loop(certificate.context)  # This reads a renewed certificate.
             text += metrics.of_certificate(certificate.validity().seconds_left())
-        return Response(text)
+        return Response(text.encode())
 
 
 class HealthView(EndpointView):

@@ -52,7 +52,9 @@ def compare_members(
 ) -> tuple[int, list[MemberComparison]]:
     """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)
-    members = wait_until_open(alias, timeout_s=timeout_s)["members"]
+    rows = wait_until_open(alias, timeout_s=timeout_s)["members"]
+    # One that is leaving may have the name of its successor.
+    members = [row for row in rows if row.get("wanted") != "leaving"]
     caller = Caller.of_machine(get_settings(), group_of(alias))
     size = max((member.get("database_bytes") or 0 for member in members), default=0)
     parts_done = {member["id"]: 0 for member in members}

@@ -18,7 +18,7 @@ TOO_LARGE = encode_digests(Digests({"t": "exact"}, None))
 OF_0_3 = CopyPart(data=b'{"t": "old"}')
 
 
-def compare(*answers: list[Any], **options: Any) -> list[Any]:
+def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
     """Return the result for each member, which gives its answers one after the other."""
 
     def member(name: str, address: str) -> Any:
@@ -27,6 +27,7 @@ def compare(*answers: list[Any], **options: Any) -> list[Any]:
         return node
 
     status = {"members": [{"id": str(n), "address": ""} for n in range(len(answers))]}
+    status["members"] += former
     with mock.patch.multiple(
         verify,
         POLL_S=0,
@@ -62,3 +63,8 @@ def test_the_progress() -> None:
     answers = [CopyPart(), CopyPart(offset=10, size=40), NEW]
     compare(answers, progress=lambda done, total: shown.append(done / total))
     assert shown == [0, 0.25, 1]
+
+
+def test_a_member_that_is_leaving_may_have_the_name_of_its_successor() -> None:
+    former = {"id": "0", "address": "", "wanted": "leaving"}
+    assert compare([NEW], [NEW], former=[former]) == ["", ""]

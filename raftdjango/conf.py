@@ -166,6 +166,12 @@ def database_path(alias: str) -> Path:
     return Path(name).absolute()
 
 
+def how_to_add_database(alias: str) -> str:
+    """Advise a file beside the main one: `BASE_DIR` may be read-only, or shared by several nodes."""
+    name = f'Path(DATABASES["default"]["NAME"]).with_name("{alias}.sqlite3")'
+    return f'Add: DATABASES["{alias}"] = {{"ENGINE": "{ENGINE}", "NAME": {name}}}'
+
+
 def database_folder_problem(alias: str, path: Path) -> str:
     """Return a message if the database's folder is missing or this process cannot use its file.
 

@@ -8,7 +8,7 @@ from django.conf import settings
 from django.core.checks import Tags, register
 
 from raftdjango.checks.messages import error
-from raftdjango.conf import ENGINE, replicated_aliases
+from raftdjango.conf import how_to_add_database, replicated_aliases
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
@@ -34,8 +34,7 @@ def check_storages(**kwargs: Any) -> list[CheckMessage]:
             "E031",
             f"STORAGES[{alias!r}] keeps its files in the database {database!r}, which is missing "
             "or not replicated.",
-            f'Add: DATABASES["{database}"] = {{"ENGINE": "{ENGINE}", "NAME": BASE_DIR / '
-            f'"{database}.sqlite3"}}',
+            how_to_add_database(database),
         )
         for alias, database in databases_of_storages().items()
         if database not in replicated_aliases()

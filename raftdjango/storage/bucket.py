@@ -14,7 +14,7 @@ from typing import IO, TYPE_CHECKING, Any
 from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
 from django.db import connections
 
-from raftdjango.conf import ENGINE, get_settings, replicated_aliases
+from raftdjango.conf import get_settings, how_to_add_database, replicated_aliases
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.storage.files import ContentReader
 from raftdjango.storage.tables import FileRow, FileTables, now
@@ -36,9 +36,8 @@ class Bucket:
     def __init__(self, database: str, name: str, size_max: int) -> None:
         if database not in replicated_aliases():
             raise ImproperlyConfigured(
-                f"ReplicatedStorage needs a replicated database {database!r}. Add: "
-                f'DATABASES["{database}"] = {{"ENGINE": "{ENGINE}", "NAME": BASE_DIR / '
-                f'"{database}.sqlite3"}}'
+                f"ReplicatedStorage needs a replicated database {database!r}. "
+                + how_to_add_database(database)
             )
         self.database = database
         self.name = name

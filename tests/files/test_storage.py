@@ -204,7 +204,10 @@ def test_a_missing_database_is_named_with_the_line_to_add(settings):
         **settings.STORAGES,
         "default": {"BACKEND": "raftdjango.storage.ReplicatedStorage"},
     }
-    assert "raftdjango.E031" in [message.id for message in run_checks(tags=["compatibility"])]
+    hints = {message.id: message.hint for message in run_checks(tags=["compatibility"])}
+    databases = {"default": {"NAME": "/srv/n2/db.sqlite3"}}
+    exec(hints["raftdjango.E031"].removeprefix("Add: "), {"Path": Path, "DATABASES": databases})
+    assert databases["files"]["NAME"] == Path("/srv/n2/files.sqlite3")
 
 
 def test_backups_do_not_go_into_the_cluster_itself():

@@ -36,6 +36,7 @@ $(LOWEST)/.lowest: pyproject.toml tests/lowest.py
 	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check \
 		--requirement $(LOWEST)/versions.txt \
 		eventlet gevent hypothesis pytest pytest-django pytest-timeout pytest-xdist pyyaml redis
+	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --editable .
 	@touch $@
 
 $(OLD_SQLITE):

@@ -141,3 +141,18 @@ def test_only_a_killed_workers_task_runs_again(site: Machines, tmp_path: Path) -
         start_worker(site, name)
         site.call("n1", "delay", "tick", ["again"], {"queue": name})
     await_empty_queues(site)
+
+
+@pytest.mark.parametrize(
+    ("command", "says"), [(["queues"], "celery: "), (["inspect", "ping", "--timeout=30"], "pong")]
+)
+def test_celerys_command_line_knows_the_broker(
+    site: Machines, command: list[str], says: str
+) -> None:
+    """`inspect` loads none of Django's apps, so only the package's entry point tells it."""
+    only = ["--destination=celery@n3"] if "ping" in command else []
+    log = f"{command[0]}.log"
+    process = site.spawn("n2", ["celery", "-A", "tests.tasks.shop", *command, *only], log=log)
+    code, output = process.wait(120), (site.folder / "n2" / log).read_text()
+    assert code == 0, output
+    assert says in output

@@ -41,7 +41,10 @@ _WAITS = Blocks.READINESS
 _OUTSIDE = Blocks.READINESS | Blocks.READS
 _WRONG = _OUTSIDE | Blocks.COPIES | Blocks.ARCHIVE | Blocks.FEEDING
 _HALTED = Blocks.READINESS | Blocks.APPLYING | Blocks.FEEDING
-CLONE = "To make it a site of its own, run manage.py raftctl clone on each of its machines."
+CLONE = (
+    "To make it a site of its own, give it its own SECRET and ARCHIVE, and run manage.py raftctl "
+    "clone on each of its machines."
+)
 _READ_THE_LOG = "If this lasts, read the log of its raftnode."
 
 

@@ -60,8 +60,8 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
         new.start()
         advice = await_problem(Kind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
         new.raftctl("n1", *re.search(r"raftctl (restore .*?)\. ", advice)[1].split(), "--yes")
+        assert not problem(new, "has no data"), "it advises a second restore"
         assert new.worker("n1").call("items") == {"real": 0}
-        wait_until(lambda: not problem(new, "has no data"), "the end of that problem")
 
         def writes_later():
             new.worker("n1").call("create_item", f"staging {time.monotonic()}")

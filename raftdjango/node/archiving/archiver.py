@@ -35,6 +35,7 @@ from raftdjango.node.tasks import Stopped, every, offload, post
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from raftdjango.node.archiving.feed import Feed
     from raftdjango.node.database.comparing import Comparer
@@ -76,9 +77,11 @@ class Archiver(Part):
         self._write_entry = partial(post, loop, raft.proposals.submit_own, Barrier())
         self._files = BaseFiles(state.database, state.folder, compare=compare)
         comparer.on_comparison = self._files.on_comparison
-        state.opened.applier.on_restore = self._files.on_restore
+        state.opened.applier.on_restore = self._on_restore
         raft.compaction.unneeded_by_feed = feed.unneeded_index
         state.problems.watch(Kind.ARCHIVE, lambda: self._facts()["problem"])
+        state.problems.watch(Kind.ARCHIVE_HAS_THE_SITE, self._describe_site)
+        self._was_restored = False
         self._archive: Archive | None = None
         self._neighbours: Neighbours | None = None
         self._greeted: set[str] = set()
@@ -152,11 +155,18 @@ class Archiver(Part):
         if (neighbours := self._neighbours) is None:
             return
         self._state.problems[Kind.ARCHIVE_IS_SHARED] = neighbours.sharing
-        self._state.problems[Kind.ARCHIVE_HAS_THE_SITE] = neighbours.site
         if new := set(neighbours.writers) - self._greeted:
             # An entry shows that this site lives, so no reader takes the other for its successor.
             self._greeted |= new
             self._proposals.submit_own(Barrier())
+
+    def _describe_site(self) -> str:
+        # The next look may be minutes away, and a second restore would undo the writes until then.
+        return self._neighbours.site if self._neighbours and not self._was_restored else ""
+
+    def _on_restore(self, index: int, path: Path) -> None:
+        self._was_restored = True
+        self._files.on_restore(index, path)
 
     def _is_stalled(self, now: float) -> bool:
         segments = self._segments

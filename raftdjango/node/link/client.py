@@ -259,7 +259,10 @@ def _json(content: bytes) -> dict[str, Any]:
 def _unsigned_refusal(status: int, content: bytes) -> CallFailed:
     fields = _json(content)
     if fields.get("code") == "bad_signature":
-        why = "it has another secret. Set the same RAFTDJANGO['SECRET'] on every node"
+        why = (
+            "it has another secret. Set the same RAFTDJANGO['SECRET'] on every node, and restart "
+            "each raftnode that began with another"
+        )
         return CallFailed(f"http_{status}", why)
     if fields.get("code") == UNKNOWN_GROUP:
         why = "it does not have this database. Restart it with the same DATABASES"

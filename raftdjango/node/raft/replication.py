@@ -336,7 +336,7 @@ class Replication(Part):
         calls = [f"It calls {name} {fault}" for name, fault in state.transport.faults().items()]
         if refusing := state.transport.refusing():
             names = " and ".join(refusing)
-            waits = f"no cluster is formed beside {names}, which refuses this node and may have one"
+            waits = f"this node is refused by {names}, which may hold data, so no cluster is formed"
             return ". ".join([f"{NO_LEADER}: {waits}", *calls])
         if calls:
             return ". ".join([NO_LEADER, *calls])

@@ -78,6 +78,10 @@ class Clone(Restore):
         for path in kept:
             dialog.say(f"Kept: {path}. Delete it when all is well.")
         follow = "" if me in settings.nodes else f" --follow {settings.nodes[first]}"
+        dialog.say(
+            "Check that this site has its own SECRET, ARCHIVE, broker and mail. With the other "
+            "site's SECRET, anybody here could become a member there."
+        )
         dialog.say(f"Now start the raftnode: manage.py raftnode{follow}")
 
     def _check_options(self, first: str) -> None:

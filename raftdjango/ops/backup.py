@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, open_snapshot, remove_database
+from raftdjango.applier import copy_database, editing_copy, open_snapshot, remove_database
 from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
@@ -20,7 +20,7 @@ from raftdjango.files.modes import PRIVATE, pass_on_rights
 from raftdjango.files.progress import copying_and_checking, no_progress
 from raftdjango.files.space import shortage
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary
+from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary, make_ordinary
 from raftdjango.ops.status import Unreachable, get_status
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE
 from raftdjango.sql.integrity import describe, may_be_damage
@@ -43,10 +43,13 @@ def back_up(database: Path, target: Path, progress: Progress) -> int:
         raise _refuse_damaged(database, str(damage)) from damage
 
 
-def write_backup(database: Path, target: Path, progress: Progress) -> int:
+def write_backup(
+    database: Path, target: Path, progress: Progress, *, is_checked: bool = False
+) -> int:
     """Copy this machine's database to `target`, and return the log index that the copy shows.
 
     The copy is checked and synced to disk before it replaces an earlier file at `target`.
+    `is_checked` says that the caller has had the database checked instead.
     """
     if not database.exists():
         raise CommandRefused(
@@ -56,7 +59,7 @@ def write_backup(database: Path, target: Path, progress: Progress) -> int:
             )
             % {"path": database}
         )
-    copying, checking = copying_and_checking(progress)
+    copying, checking = (progress, None) if is_checked else copying_and_checking(progress)
     with (
         writing_backup(target, database.stat().st_size, checking) as part,
         closing(open_snapshot(database)) as source,
@@ -75,10 +78,13 @@ def write_backup(database: Path, target: Path, progress: Progress) -> int:
 
 
 @contextmanager
-def writing_backup(target: Path, size: int, checking: Progress = no_progress) -> Iterator[Path]:
+def writing_backup(
+    target: Path, size: int, checking: Progress | None = no_progress
+) -> Iterator[Path]:
     """Yield the path for a copy of a node's database, of about `size` bytes, and make it `target`.
 
     Raise `DamagedCopy` if the copy fails SQLite's check, and `CommandRefused` for all else.
+    With `checking=None` there is no check.
     """
     _check_target(target)
     if why := shortage([target.parent], size + SPARE_BYTES, 1):
@@ -93,7 +99,11 @@ def writing_backup(target: Path, size: int, checking: Progress = no_progress) ->
         with replacing(target, part):
             part.touch(PRIVATE, exist_ok=False)
             yield part
-            check_and_make_ordinary(part, checking)
+            if checking is not None:
+                check_and_make_ordinary(part, checking)
+            else:
+                with editing_copy(part) as copy:
+                    make_ordinary(copy)
             pass_on_rights(target, part)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         if may_be_damage(error):

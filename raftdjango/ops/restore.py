@@ -12,7 +12,7 @@ A member that did not receive the file copies another member's database instead.
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
@@ -35,6 +35,7 @@ from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.shard_files import check_is_of_shard, check_keys
 from raftdjango.ops.status import get_status, wait_for_leader, wait_until_open
+from raftdjango.ops.undo import DatabaseCheck
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
@@ -69,6 +70,8 @@ class PendingRestore:
         """The prepared file, which the caller may read for a preview until `send`."""
         self.size = 0
         """Its size in bytes."""
+        self.check = DatabaseCheck(alias)
+        """That of the present database, for the backup that undoes the restore."""
 
     def prepare(self, source: Path, progress: Progress) -> None:
         """Make a replicable copy of `source`, or raise `CommandRefused` with all obstacles."""
@@ -161,7 +164,9 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
                 )
             ) from error
         try:
-            yield PendingRestore(alias, path, timeout_s)
+            restore = PendingRestore(alias, path, timeout_s)
+            with closing(restore.check):
+                yield restore
         finally:
             remove_database(path)
     finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from io import StringIO
@@ -16,11 +17,13 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
+from raftdjango.files.progress import no_progress
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.ops import as_of, rehearsal, sites, timelines, undo
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore_preview import preview
 from raftdjango.ops.verbs import backups
+from raftdjango.sql.integrity import find_damage
 from tests.applier.replica import sql
 from tests.harness.damage import overwrite_page, root_page
 from tests.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of
@@ -42,6 +45,11 @@ def shop(tmp_path: Path, settings) -> Iterator[Shop]:
 def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """This machine has the shop's database, and its raftnode is down."""
     use_database(shop.folder.with_name("source"), monkeypatch)
+
+
+def keep_way_back(restored_bytes: int = 0) -> undo.WayBack:
+    check = undo.DatabaseCheck("default")
+    return undo.keep_way_back("default", restored_bytes, check, no_progress, no_progress)
 
 
 def use_database(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -241,12 +249,12 @@ def test_an_archive_that_lags_is_not_taken_for_a_quiet_site(shop: Shop, tmp_path
 
     (tmp_path / "raft" / "default").mkdir(parents=True)
     for _ in range(4):
-        way_back = undo.keep_way_back("default", 0, lambda *_: None)
+        way_back = keep_way_back()
     assert len(list((tmp_path / "raft" / "default").iterdir())) == 3
     assert way_back.file is not None
     assert contents_of(way_back.file) == shop.states[shop.last.index]
     shop.flush()
-    assert undo.keep_way_back("default", 0, lambda *_: None).file is None
+    assert keep_way_back().file is None
 
 
 @pytest.mark.usefixtures("on_a_node")
@@ -256,11 +264,11 @@ def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service
     database, folder = tmp_path / "source", tmp_path / "raft" / "default"
     monkeypatch.setattr("raftdjango.ops.backup.database_path", lambda alias: database)
     folder.mkdir(parents=True)
-    sound = undo.keep_way_back("default", 0, lambda *_: None).file
+    sound = keep_way_back().file
     assert sound is not None
     overwrite_page(database, root_page(database, "shop_line"))
     with pytest.raises(CommandRefused, match="database is damaged"):
-        undo.keep_way_back("default", 0, lambda *_: None)
+        keep_way_back()
     assert list(folder.iterdir()) == [sound]
     with pytest.raises(CommandRefused, match="cannot be read: database disk image is malformed"):
         preview(database, sound)
@@ -351,5 +359,33 @@ def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkey
     disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     with pytest.raises(CommandRefused, match="no room for a backup"):
-        undo.keep_way_back("default", 1_000_000, lambda *_: None)
+        keep_way_back(1_000_000)
     assert not list(folder.iterdir())
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_check(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write_meanwhile(connection: sqlite3.Connection) -> str:
+        checks.append(shop.order())
+        return find_damage(connection)
+
+    (tmp_path / "raft" / "default").mkdir(parents=True)
+    checks: list[int] = []
+    for module in ("node.database.damage", "ops.plain_sqlite"):
+        monkeypatch.setattr(f"raftdjango.{module}.find_damage", write_meanwhile)
+    way_back = keep_way_back()
+    assert [way_back.file_index] == checks
+    assert way_back.file is not None
+    assert contents_of(way_back.file) == shop.states[shop.last.index]
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(undo, "check_file", lambda path, progress: progress(1, 2))
+    (check := undo.DatabaseCheck("default")).close()
+    with pytest.raises(CommandRefused, match="could not be checked: the restore has ended"):
+        check.wait(no_progress)

@@ -110,7 +110,7 @@ class Restore(FileOperation):
         else:
             with begin_restore(self.alias, timeout_s=options.timeout) as restore:
                 if options.missing_rows:
-                    self._restore_rows()
+                    self._restore_rows(restore)
                 else:
                     self._restore_whole(restore)
         self.dialog.report(self.result)
@@ -262,6 +262,9 @@ class Restore(FileOperation):
 
     def _prepare(self, restore: PendingRestore) -> bool:
         """Check the backup, and show what it changes. Return whether it replaces any rows."""
+        needs_backup = self.alias != KEYS_ALIAS and not get_settings().archive
+        if needs_backup and has_project_tables(database_path(self.alias)):
+            restore.check.begin()
         with self._source() as source:
             restore.prepare(source, self.dialog.step("Checking the file"))
         self.dialog.begin("Comparing it with the database")
@@ -282,7 +285,7 @@ class Restore(FileOperation):
 
     def _replace(self, restore: PendingRestore, digest: bytes) -> None:
         # Keys are never taken back, so a command to undo their restore would be refused.
-        way_back = WayBack() if self.alias == KEYS_ALIAS else self._keep_way_back(restore.size)
+        way_back = WayBack() if self.alias == KEYS_ALIAS else self._keep_way_back(restore)
         self.dialog.begin("Replacing the database")
         index = self.result["index"] = restore.commit(digest)
         for failure in self.result["away"]:
@@ -294,7 +297,7 @@ class Restore(FileOperation):
         )
         self._say_way_back(way_back, index)
 
-    def _restore_rows(self) -> None:
+    def _restore_rows(self, restore: PendingRestore) -> None:
         alias, options, say = self.alias, self.options, self.dialog.say
         with (
             self._source() as source,
@@ -326,7 +329,7 @@ class Restore(FileOperation):
                 say("There are no rows to bring back. Nothing was changed.")
                 return
             self.dialog.confirm("Bring these rows back?")
-            way_back = self._keep_way_back(0)
+            way_back = self._keep_way_back(restore)
             written = RowWriter(alias, plan).write(self.dialog.step("Writing"))
         self.result.update(written._asdict(), index=written.indexes[0])
         names = ", ".join(plain(each.name) for each in plan.tables if each.restored)
@@ -345,10 +348,12 @@ class Restore(FileOperation):
         self.dialog.say(f"The cluster has had these migrations since: {plain(', '.join(names))}.")
         self.dialog.confirm("Run them on a copy of the earlier database, so that its rows fit?")
 
-    def _keep_way_back(self, size: int) -> WayBack:
+    def _keep_way_back(self, restore: PendingRestore) -> WayBack:
+        steps = map(self.dialog.step, ("Checking the present database", "Keeping a copy of it"))
         try:
-            return keep_way_back(self.alias, size, self.dialog.step("Keeping the present database"))
+            return keep_way_back(self.alias, restore.size, restore.check, *steps)
         except CommandRefused as refusal:
+            restore.check.close()
             self.dialog.warn(f"This restore cannot be undone. {refusal}", is_error=True)
             self.dialog.confirm("Go on all the same?")
             return WayBack()

@@ -12,6 +12,7 @@ A member that did not receive the file copies another member's database instead.
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -70,6 +71,7 @@ class PendingRestore:
         """The prepared file, which the caller may read for a preview until `send`."""
         self.size = 0
         """Its size in bytes."""
+        self._until_ms = sys.maxsize
         self.check = DatabaseCheck(alias)
         """That of the present database, for the backup that undoes the restore."""
 
@@ -102,7 +104,7 @@ class PendingRestore:
             for row in status["members"]
             if row["wanted"] != "leaving"
         ]
-        until_ms = node_client(self._alias).cluster_time_ms() + KEPT_MS
+        until_ms = self._until_ms = node_client(self._alias).cluster_time_ms() + KEPT_MS
         others = [member for member in members if member.name != status["node"]]
         errors = FileUpload(self._alias, self.path, digest, until_ms).send(others, on_sent)
         voters_without_file = sum(member.voter and member.name in errors for member in others)
@@ -126,7 +128,8 @@ class PendingRestore:
         """
         client = node_client(self._alias)
         proposal_id = proposal_ids.next()
-        expires_at_ms = client.cluster_time_ms() + int(2000 * APPLY_TIMEOUT_S)
+        # The operator may have taken a day to answer, and no node could apply it without the file.
+        expires_at_ms = min(client.cluster_time_ms() + int(2000 * APPLY_TIMEOUT_S), self._until_ms)
         command = encode_command(Command(proposal_id, expires_at_ms, Restore(digest)))
         try:
             outcome = client.propose(proposal_id, command, timeout_s=APPLY_TIMEOUT_S, patient=True)
@@ -193,6 +196,8 @@ class FileUpload:
                 self._send(member, progress)
             except OSError as error:
                 return str(error)
+            finally:
+                self._sent.pop(member.name, None)
             return ""
 
         errors = map_in_threads(try_to_send, members)
@@ -216,4 +221,3 @@ class FileUpload:
                 if arrived <= offsets[-1]:
                     window = 1
                 progress(min(self._sent.values()), self._size)
-        del self._sent[member.name]

@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.entries import decode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.files.transfer import IncomingFile
 from raftdjango.node.link.calls import Upload
@@ -103,6 +104,39 @@ def test_it_waits_for_as_long_as_the_database_is_being_replaced(
     with pytest.raises(CommandRefused, match="not known yet"):
         pending.commit(bytes(32))
     assert propose.call_args.kwargs["patient"]
+
+
+def test_the_entry_expires_no_later_than_the_members_delete_the_file(
+    pending: PendingRestore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore, "FileUpload", lambda *_: SimpleNamespace(send=lambda *_: {}))
+    digest, _ = pending.send(quiet, quiet)
+    propose = mock.Mock(side_effect=CommitUncertain("No leader."))
+    client = SimpleNamespace(cluster_time_ms=lambda: 2 * restore.KEPT_MS, propose=propose)
+    monkeypatch.setattr(restore, "node_client", lambda alias: client)
+    with pytest.raises(CommandRefused):
+        pending.commit(digest)
+    assert decode_command(propose.call_args.args[1]).expires_at_ms == 1000 + restore.KEPT_MS
+
+
+def test_the_progress_of_an_upload_does_not_stay_with_a_member_that_has_failed(
+    pending: PendingRestore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def member(name: str, address: str) -> Any:
+        def ask(upload: Upload) -> SimpleNamespace:
+            if name == "n2" and upload.offset >= restore.WINDOW:
+                raise OSError("its disk is full")
+            return SimpleNamespace(offset=upload.offset + 1)
+
+        return nullcontext(SimpleNamespace(ask=ask))
+
+    monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: SimpleNamespace(member=member))
+    monkeypatch.setattr(restore, "map_in_threads", lambda send, items: [*map(send, items)])
+    monkeypatch.setattr(restore, "CHUNK_BYTES", 1)
+    members = [restore.Recipient(name, "", voter=True) for name in ("n2", "n3")]
+    upload, progress = restore.FileUpload("default", pending.path, b"", 1000), mock.Mock()
+    assert upload.send(members, progress) == {"n2": "its disk is full"}
+    progress.assert_called_with(6, 6)
 
 
 def test_ctrl_c_waits_for_no_silent_member() -> None:

@@ -79,6 +79,19 @@ def test_it_goes_into_a_file_that_a_worker_has_open(context):
         assert read(worker) == "new"
 
 
+@pytest.mark.parametrize("page_size", [1024, 8192])
+def test_it_goes_into_a_file_with_another_page_size(context, page_size):
+    with closing(sqlite3.connect(copy_path(context))) as copy:
+        copy.executescript(f"""
+            PRAGMA journal_mode = DELETE; PRAGMA page_size = {page_size}; VACUUM;
+            PRAGMA journal_mode = WAL;
+        """)
+    with closing(sqlite3.connect(context.database)) as worker:
+        assert read(worker) == "old"
+        assert not is_moved_in(context)
+        assert read(worker) == "new"
+
+
 def test_a_worker_that_connects_just_then_cannot_read_the_former_file(context):
     with closing(sqlite3.connect(context.database)) as worker:
         assert is_moved_in(context)

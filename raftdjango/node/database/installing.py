@@ -15,8 +15,8 @@ from collections import deque
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import open_database, remove_database
-from raftdjango.applier.restoring import copy_into
+from raftdjango.applier import editing_copy, open_database, remove_database
+from raftdjango.applier.restoring import copy_into, match_pages
 from raftdjango.client.damage_report import drop_damage_report
 from raftdjango.files.durable import sync_file, sync_folder
 from raftdjango.files.modes import pass_on_rights
@@ -188,8 +188,11 @@ def _move_in(copy: Path, database: Path) -> bool:
 
 
 def _copy_in(context: Context) -> None:
-    source = sqlite3.connect(f"{copy_path(context).as_uri()}?immutable=1", uri=True)
-    with closing(source), closing(open_database(context.database)) as target:
+    with (
+        editing_copy(copy_path(context)) as source,
+        closing(open_database(context.database)) as target,
+    ):
+        match_pages(target, source)  # A file that was adopted in place has kept its page size.
         # The copy must be durable, since a member's log lacks these entries. A peer could send them
         # again only as the leader, and may need this node's vote to become that.
         copy_into(target, source, context.settings.lock_yield_ms / 1000 + LOCK_WAIT_S)

@@ -113,6 +113,8 @@ class ApplierRunner:
         self.has_ended = False
         """Whether the runner has stopped or failed. It then begins no further batch."""
         self.winners = ConflictWinners()
+        self._chore: Callable[[], None] | None = None
+        """What the thread has to do before its next batch. Only the thread resets it."""
         self._put_bytes = 0
         self._done_bytes = 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -129,7 +131,7 @@ class ApplierRunner:
             return
         size = data_bytes(entries)
         self._put_bytes += size
-        if self._reported_index == self._queued_index:  # The thread is idle.
+        if self._is_idle:
             number, self._batches = self._batches % APPLY_INLINE_IN_A_ROW, self._batches + 1
             if (
                 number >= THREAD_IN_A_ROW
@@ -141,6 +143,16 @@ class ApplierRunner:
                 return
         self._queued_index = entries[-1].index
         self._queue.put(entries)
+
+    def do_if_idle(self, chore: Callable[[], None]) -> None:
+        """Have the thread use the connection, unless it has work. Call this on the loop."""
+        if self._is_idle and not self.has_ended:
+            self._chore = chore
+            self._queue.put(())
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._reported_index == self._queued_index and self._chore is None
 
     @property
     def pending_bytes(self) -> int:
@@ -206,8 +218,11 @@ class ApplierRunner:
     def _run(self) -> None:
         try:
             while not self.has_ended:
-                if batch := self._next_batch():
-                    self._apply(batch)
+                batch = self._next_batch()
+                if self._chore is not None:
+                    self._chore()
+                    self._chore = None
+                self._apply(batch)
         except BaseException as error:
             post(self._loop, self._fail, error)
 

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import time
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango.applier.database import WAL_KEPT_BYTES
 from raftdjango.node.context import Part
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntry
 from raftdjango.node.database.sqlite_lock_holder import process_with_lock
 from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import every, offload
+from raftdjango.node.tasks import every, next_tick, offload
 from raftdjango.system_tables.members import read_members
 
 if TYPE_CHECKING:
-    import sqlite3
-
     from raftdjango.applier import Applier
     from raftdjango.node.context import Context
     from raftdjango.node.database.applier_runner import ApplierOwner
@@ -28,6 +30,8 @@ LOCK_WAIT_S = 1.0
 """A holder counts as blocking the applier this long after the applier's first wait timed out."""
 JOIN_S, POLL_S = 5.0, 0.5
 """How long the applier may take to finish its batch, and how often it is interrupted after that."""
+WAL_LOOK_S = 5.0
+"""How often the size of SQLite's write-ahead log is looked at."""
 
 
 class WriteLock(Protocol):
@@ -64,6 +68,7 @@ class LocalDatabase(Part):
 
     async def run(self) -> None:
         self.runner.start()
+        self._context.tasks.start(self._keep_wal_small())
         await every(1.0, self._look_at_applier)
 
     def status(self) -> Status:
@@ -99,6 +104,23 @@ class LocalDatabase(Part):
     def _describe_lock(self) -> str:
         holder = self.held_up()
         return holder and f"the database's write lock is held by {holder}"
+
+    async def _keep_wal_small(self) -> None:
+        """Give back the space of a restore. By itself, SQLite does that only in a later COMMIT."""
+        loop, wal = asyncio.get_running_loop(), Path(f"{self._context.database.resolve()}-wal")
+        while True:
+            await asyncio.sleep(next_tick(loop, WAL_LOOK_S) - loop.time())
+            with suppress(OSError):
+                if wal.stat().st_size > WAL_KEPT_BYTES:
+                    await offload(self.applier.finish_checkpoint)  # Entries need not wait for it.
+                    self.runner.do_if_idle(self._truncate_wal)
+
+    def _truncate_wal(self) -> None:
+        self.applier.finish_checkpoint()  # Checkpoints must not overlap: see `checkpoints.py`.
+        # From another connection this would look like another program's write. It waits for no
+        # worker: if one uses the log, the next attempt will do.
+        with suppress(sqlite3.Error):
+            self.connection.execute("PRAGMA main.wal_checkpoint(TRUNCATE)").fetchall()
 
     def _look_at_applier(self) -> None:
         current = None if self.runner.has_ended else self.applier.current

@@ -6,7 +6,7 @@ import hashlib
 import os
 from typing import TYPE_CHECKING
 
-from raftdjango.files.durable import Pacer
+from raftdjango.files.durable import SYNC_BYTES, Pacer
 from raftdjango.files.modes import private
 
 if TYPE_CHECKING:
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 1024 * 1024
 WINDOW = 4
 """How many chunks are on their way at a time, so that neither end waits for the other."""
+UNSYNCED_BYTES = SYNC_BYTES + CHUNK_BYTES
+"""So much of the end of an incoming file may be wrong after a power cut."""
 
 
 def digest_of(path: Path, progress: Progress) -> bytes:
@@ -32,12 +34,16 @@ def digest_of(path: Path, progress: Progress) -> bytes:
 class IncomingFile:
     """A file that arrives in chunks. Its methods block, and raise `OSError`."""
 
-    def __init__(self, path: Path, size: int, digest: bytes) -> None:
+    def __init__(self, path: Path, size: int, digest: bytes, *, goes_on: bool = False) -> None:
+        """With `goes_on`, keep what an earlier process has received. The digest covers that too."""
         self.path, self.size, self.digest = path, size, digest
-        self.received = 0
         self._sum, self._pacer = hashlib.sha256(), Pacer()
         self._early: dict[int, bytes] = {}
-        open(path, "wb", opener=private).close()
+        with open(path, "r+b" if goes_on else "w+b", opener=private) as file:
+            self.received = max(0, min(size, os.fstat(file.fileno()).st_size) - UNSYNCED_BYTES)
+            file.truncate(self.received)
+            while data := file.read(CHUNK_BYTES):
+                self._sum.update(data)
 
     @property
     def is_complete(self) -> bool:

@@ -38,6 +38,26 @@ def test_the_chunks_replace_what_was_there(file):
     assert file.path.read_bytes() == DATA
 
 
+@pytest.mark.parametrize(
+    ("left", "kept"), [(b"0", 0), (b"01234\0\0", 5), (DATA, 8), (DATA + b"more", 8)]
+)
+def test_it_goes_on_after_what_was_synced(file, monkeypatch, left, kept):
+    monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
+    file.path.write_bytes(left)
+    file = IncomingFile(file.path, len(DATA), DIGEST, goes_on=True)
+    assert (file.received, file.is_complete) == (kept, False)
+    file.add(DATA[kept:])
+    assert (file.is_complete, file.path.read_bytes()) == (True, DATA)
+
+
+def test_what_it_goes_on_with_has_to_match_the_digest_too(file, monkeypatch):
+    monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
+    file.path.write_bytes(b"0X234")
+    file = IncomingFile(file.path, len(DATA), DIGEST, goes_on=True)
+    with pytest.raises(DamagedOnItsWay):
+        file.add(DATA[3:])
+
+
 @pytest.mark.parametrize("last", [b"X", b"9 and more"])
 def test_a_file_with_another_digest_is_not_complete(file, last):
     file.add(DATA[:9])

@@ -67,12 +67,12 @@ def test_it_may_be_of_a_later_time_than_the_log(cluster, notes):
 
 
 @pytest.mark.parametrize("moment", ["download", "log", "database"])
-def test_killed_in_the_middle_it_begins_anew(cluster, notes, moment):
+def test_killed_in_the_middle_it_comes_back(cluster, notes, moment):
     """During the download, once the log goes on from the copy, and once the database is there."""
     log = log_folder(cluster, "n3")
     taken, base = log.parent / "copy.taken", (log / "base").read_bytes()
     has_come = {
-        "download": taken.exists,
+        "download": lambda: any(log.parent.glob("copy.*.part")),
         "log": lambda: (log / "base").read_bytes() != base,
         "database": lambda: has_come["log"]() and not taken.exists(),
     }
@@ -84,7 +84,7 @@ def test_killed_in_the_middle_it_begins_anew(cluster, notes, moment):
             cluster.lose_database("n3")
         cluster.start("n3").await_ready("n3")
     notes.assert_everywhere()
-    assert not taken.exists()
+    assert not list(log.parent.glob("copy.*"))
 
 
 def test_the_sender_is_killed_in_the_middle(cluster, notes):

@@ -29,7 +29,7 @@ def hold_copy(cluster):
     asked = []
 
     def wait(path):
-        if path.name == "copy.taken":
+        if path.match("copy.*.part"):
             asked.append(path)
             arrives.wait()
 
@@ -162,7 +162,7 @@ def test_a_node_goes_on_by_itself_after_its_disk_was_full_during_a_copy(place):
     def fail_once(path):
         has_copy = any(cluster.data_dir("n2").glob("*/copy.taken"))
         is_there = {
-            "the copy": path.name == "copy.taken",
+            "the copy": path.match("copy.*.part"),
             "the database": path == cluster.database("n2") and has_copy,
             "the reopening": path == cluster.database("n2") and not has_copy,
         }

@@ -57,7 +57,8 @@ class Copies(Part):
         """Why the last copy could not be made. The next request gets this as its answer."""
         self._asked_at = 0.0
         for leftover in context.folder.glob("copy.*"):
-            leftover.unlink()
+            if leftover.suffix != ".part":  # The life cycle may go on with that download.
+                leftover.unlink()
 
     def handlers(self) -> Handlers:
         """Return the calls of members. A `Source` takes those of replicas."""
@@ -72,6 +73,10 @@ class Copies(Part):
             await offload(os.close, copy.descriptor)
         if self._is_making:
             await offload(remove_database, self._path)
+
+    def index_of(self, digest: bytes) -> int:
+        """Return the applied index of the copy if it has this digest, and else 0."""
+        return self._copy.applied_index if self._copy and self._copy.head.digest == digest else 0
 
     async def describe(self, call: GetCopy, caller: object) -> CopyPart:
         """Describe a copy that is new enough, or begin to make one."""

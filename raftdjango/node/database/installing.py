@@ -1,5 +1,7 @@
 """Downloads another node's copy of the database, and puts it in the place of this node's.
 
+An unfinished copy has its digest in its name, so that the transfer goes on after a restart too.
+
 A damaged file is moved away first. If the file has no data then, and no process has it open, the
 copy takes its name. Otherwise the copy goes into it in one transaction.
 """
@@ -13,6 +15,7 @@ import sqlite3
 import time
 from collections import deque
 from contextlib import closing, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import editing_copy, open_database, remove_database
@@ -54,12 +57,31 @@ def copy_path(context: Context) -> Path:
     return context.folder / "copy.taken"
 
 
+def unfinished_copies(context: Context) -> dict[bytes, Path]:
+    """Return what transfers that broke off have left, by the digest of the whole."""
+    paths = context.folder.glob(f"copy.{'[0-9a-f]' * 64}.part")
+    return {bytes.fromhex(path.name.split(".")[1]): path for path in paths}
+
+
+def drop_copies(context: Context, but: bytes = b"") -> None:
+    """Delete the copies that were downloaded or begun, except an unfinished one. This blocks."""
+    remove_database(copy_path(context))
+    for digest, path in unfinished_copies(context).items():
+        if digest != but:
+            path.unlink(missing_ok=True)
+
+
 class Download:
     """Fetches a copy, and goes on where it was if it is offered the same one again."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._file: IncomingFile | None = None
+
+    @property
+    def received(self) -> int:
+        """How many bytes of the copy that was offered last are here."""
+        return self._file.received if self._file else 0
 
     async def ask(self, node: Callee, index_min: int) -> CopyPart:
         """Have a node make a copy as of `index_min` or later, and return its description."""
@@ -68,8 +90,19 @@ class Download:
             self._context.copied_bytes = 0, 0
             await asyncio.sleep(next(pauses))
         if self._file is None or self._file.digest != head.digest:
-            await self._drop()
+            await self._drop(but=head.digest)
+            if path := unfinished_copies(self._context).get(head.digest):
+                await self._go_on_with(path, head)
         return head
+
+    async def _go_on_with(self, path: Path, head: CopyPart) -> None:
+        reopen = partial(IncomingFile, path, head.size, head.digest, goes_on=True)
+        try:
+            self._file = await offload(reopen)
+        except OSError:
+            await self._drop()
+        else:
+            logger.info("%d MiB of that copy are here already", self.received >> 20)
 
     def lack_of_room(self, head: CopyPart) -> str:
         """Say if the copy does not fit: as a file, and on its way into the database."""
@@ -77,18 +110,19 @@ class Download:
         # A file that is replaced need not grow, unless it is on a disk without the copy.
         stays = not context.damage and (context.applied_index or _is_open(database))
         needed = head.size + (to_replace(database, head.size) if stays else head.size)
-        why = shortage(context.folders, needed - (self._file.received if self._file else 0), 1)
+        why = shortage(context.folders, needed - self.received, 1)
         return why and f"copy of {head.size >> 20} MiB has to wait for room: {why}"
 
     async def take(self, node: Callee, head: CopyPart) -> None:
         """Fetch a copy, and wait until the node has checked it. Or raise `OSError`."""
         try:
             if self._file is None:
-                self._file = IncomingFile(copy_path(self._context), head.size, head.digest)
+                path = self._context.folder / f"copy.{head.digest.hex()}.part"
+                self._file = IncomingFile(path, head.size, head.digest)
             await self._take_chunks(node, head.name or head.digest, self._file)
         except OSError as error:
-            if not isinstance(error, CallFailed):  # The file is damaged, or has filled the disk.
-                await self._drop()
+            if not isinstance(error, CallFailed | ConnectionError):
+                await self._drop()  # The file is damaged, or has filled the disk.
             raise
         pauses, digest = back_off(*ASK_AGAIN_S), head.digest
         while not head.name:
@@ -99,7 +133,8 @@ class Download:
             if head.digest != digest:
                 raise CallFailed("declined", "it has another copy by now")
             await asyncio.sleep(0 if head.name else next(pauses))
-        self._file = None
+        file, self._file = self._file, None
+        file.path.replace(copy_path(self._context))
 
     async def _take_chunks(self, node: Callee, name: bytes, file: IncomingFile) -> None:
         context, logged_at = self._context, time.monotonic()
@@ -126,9 +161,9 @@ class Download:
                 task.cancel()
             await asyncio.gather(*coming, return_exceptions=True)
 
-    async def _drop(self) -> None:
+    async def _drop(self, but: bytes = b"") -> None:
         self._file = None
-        await offload(remove_database, copy_path(self._context))
+        await offload(drop_copies, self._context, but)
 
 
 def install(context: Context) -> Path | None:

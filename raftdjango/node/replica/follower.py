@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import LEVEL
@@ -13,7 +13,7 @@ from raftdjango.files.transfer import DamagedOnItsWay
 from raftdjango.node.compat import GONE_BACK, RECOVERED
 from raftdjango.node.context import Part
 from raftdjango.node.database.divergence_marker import read_marker
-from raftdjango.node.database.installing import Download, Unconfirmed
+from raftdjango.node.database.installing import Download, Unconfirmed, unfinished_copies
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
@@ -87,7 +87,8 @@ class Follower(Part):
 
     async def fetch(self) -> None:
         """Download a copy. The stream stays, and `run` goes on with what has come meanwhile."""
-        while not await self._with_source(self._download):
+        download = partial(self._download, Download(self._state))
+        while not await self._with_source(download):
             self._state.copied_bytes = None
             self.reset()
         self._copied_at.append(time.monotonic())
@@ -201,22 +202,31 @@ class Follower(Part):
         self._owner.on_change()
         await link.wait_for(link.ended)
 
-    async def _download(self, link: Uplink) -> None:
+    async def _download(self, download: Download, link: Uplink) -> None:
         state, self._spool = self._state, Spool(self._state.folder)
         shown_index = 0 if read_marker(state.folder).has_forked else state.applied_index
-        link.send(Frame(follow=Follow(name=state.machine, shown_index=shown_index)))
+        begun = next(iter(unfinished_copies(state)), b"")
+        link.send(Frame(follow=Follow(name=state.machine, shown_index=shown_index, mark=begun)))
         await link.wait_for(self._admitted)
         why = state.need.why if state.need else ""
         logger.info("Group %s: %s. Copying that of %s.", state.name, why, link.url)
         state.fault, state.failures = "", {}
-        download = Download(state)
         while True:
             head = await download.ask(link, self._admitted.result())
             if why := download.lack_of_room(head):
                 raise OSError(f"a {why}")
-            with suppress(CallFailed):  # The source has made a newer copy for another replica.
+            had_bytes = download.received
+            try:
                 await download.take(link, head)
-                return
+            except CallFailed:  # The source has made a newer copy for another replica.
+                continue
+            except SourceLost as lost:
+                if download.received <= had_bytes:
+                    raise
+                # Only this source can go on with the copy, so it gets another try.
+                logger.info("Group %s: the copy has broken off: %s", state.name, lost)
+                raise SourceLost from lost
+            return
 
     async def _apply_spool(self) -> None:
         """Apply what has come with the copy, also if the source has been lost since."""

@@ -55,6 +55,7 @@ class Replica(LifeCycle):
         self._tail = Tail()
         self.source = Source(state, self._tail, self)
         self.calls: Handlers = {}
+        self.copies: Copies | None = None
         self._readiness = Readiness(state, self.first_ready)
         self._parts: Parts | None = None
         self._tasks = Tasks()
@@ -91,7 +92,7 @@ class Replica(LifeCycle):
         database.write_lock = self._relay
         self._tail.reset(database.received)
         comparer = ReplicaComparer(state, database, database.watch, self._relay)
-        copies = Copies(state, None)
+        self.copies = copies = Copies(state, None)
         self.calls = calls_of_replicas(copies, comparer)
         slowness = Slowness(state, database, self._relay.turns)
         self._parts = Parts(
@@ -108,7 +109,7 @@ class Replica(LifeCycle):
 
     async def _close(self) -> None:
         if (parts := self._parts) is not None:
-            self._parts, self._state.local, self.calls = None, None, {}
+            self._parts, self._state.local, self.calls, self.copies = None, None, {}, None
             self._follower.reset()
             self.on_change()
             await parts.close()

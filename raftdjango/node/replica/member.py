@@ -30,19 +30,19 @@ class MemberSource(Part):
         self._group, self._state = group, group.state
         self._entries = LogEntries(group.state)
         # A replica must not replace the copy that a member is downloading.
-        self._copies = Copies(group.state, None)
-        self.calls = calls_of_replicas(self._copies, comparer)
+        self.copies = Copies(group.state, None)
+        self.calls = calls_of_replicas(self.copies, comparer)
         self.tree = MemberTree(group.state)
         self.source = Source(group.state, self._entries, self)
 
     async def run(self) -> None:
-        await self._copies.run()
+        await self.copies.run()
 
     def status(self) -> Status:
         return {"replicas": self.tree.facts()}
 
     async def close(self) -> None:
-        await self._copies.close()
+        await self.copies.close()
 
     def on_applied(self, batch: AppliedBatch) -> None:
         """Have new entries sent to the replicas, if there are any."""

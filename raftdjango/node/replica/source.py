@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from raftdjango.node.archiving.applied import FeedGap
@@ -58,6 +59,10 @@ class SourceHost(Protocol):
     @property
     def calls(self) -> Handlers:
         """The result of `calls_of_replicas`, or nothing while the database is closed."""
+
+    @property
+    def copies(self) -> Copies | None:
+        """The copies for replicas, unless the database is closed."""
 
     @property
     def tree(self) -> MemberTree | TreeExchange: ...
@@ -210,7 +215,7 @@ class Downlink(Channel):
                 self._refuse(SourceFacts.FORKED if is_fresh else SourceFacts.BEHIND)
                 return
         try:
-            position = await entries.begin_after(follow.after.index or entries.last_index)
+            position = await self._find_beginning(follow)
         except FeedGap:
             self._refuse(SourceFacts.GONE)
             return
@@ -228,6 +233,16 @@ class Downlink(Channel):
         self.send_facts(facts)
         self.send(Frame(entries={"after": position}))
         self.on_clear()
+
+    async def _find_beginning(self, follow: Follow) -> Position:
+        """Return the entry after which the replica is fed, or raise `FeedGap`."""
+        entries, copies = self._source.entries, self._source.host.copies
+        # A replica can finish the copy that it has begun only if it gets the entries since that.
+        index = copies.index_of(follow.mark) if copies and not follow.HasField("after") else 0
+        if max(follow.shown_index, 1) <= index <= entries.last_index:
+            with suppress(FeedGap):
+                return await entries.begin_after(index)
+        return await entries.begin_after(follow.after.index or entries.last_index)
 
     def _has_another_command(self, follow: Follow) -> bool:
         """Return whether the replica's last command is known to be another proposal on this node."""

@@ -116,6 +116,16 @@ def test_it_goes_into_a_file_on_another_file_system(context):
         assert not is_moved_in(context)
 
 
+@pytest.mark.parametrize("applied_index", [0, 1])
+def test_a_copy_that_was_deleted_does_not_empty_the_database(context, applied_index):
+    context.applied_index = applied_index
+    copy_path(context).unlink()
+    with pytest.raises(FileNotFoundError):
+        install(context)
+    with closing(sqlite3.connect(context.database)) as connection:
+        assert read(connection) == "old"
+
+
 def test_the_free_space_that_is_asked_for_is_that_of_the_manual(context, monkeypatch):
     def assert_needs(size: int, problem) -> None:
         for free in (size - 1, size):

@@ -173,6 +173,8 @@ def install(context: Context) -> Path | None:
     again after any error.
     """
     database, kept = context.database.resolve(), None
+    if is_lost(copy_path(context)):  # SQLite would take it for an empty database.
+        raise FileNotFoundError(f"the copy {copy_path(context)} was deleted")
     # A file that is only empty stays too: nothing shows whether workers have it open.
     stays = context.applied_index or (database.exists() and is_lost(database))
     has_leftovers = is_lost(database) and any([*file_identities(database).values()][1:])
@@ -197,8 +199,6 @@ def _is_open(database: Path) -> bool:
 
 def _move_in(copy: Path, database: Path) -> bool:
     """Give the copy the name and the rights of a database, or return False if that is in use."""
-    if is_lost(copy):
-        return False
     for path in (copy, database):
         open_database(path).close()  # Both are in WAL mode then, and neither is empty.
     pass_on_rights(database, copy)

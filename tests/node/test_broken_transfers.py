@@ -9,13 +9,13 @@ import pytest
 from raftdjango.files import durable, transfer
 from raftdjango.node.database import copies
 from raftdjango.node.limits import COPY_IDLE_S
-from raftdjango.node.link.calls import Resync
 from raftdjango.node.replica.uplink import Uplink
 from tests.harness import damage
-from tests.node.members import ask, await_log
+from tests.node.members import await_log
 from tests.node.nodes import GROUP
 from tests.node.notes import ENOUGH, Notes, await_compaction
 from tests.node.replicas import add_chain, compact
+from tests.node.test_life_cycle import change_a_row
 from tests.waiting import wait_until
 
 CHUNK_BYTES = 8 * 1024
@@ -69,8 +69,10 @@ def lose_the_database(cluster, notes):
     return "n3"
 
 
-def resync(cluster, notes):
-    ask(cluster, "n3", Resync())
+def differ(cluster, notes):
+    """Unlike a lost database, this one is open while the copy comes."""
+    cluster.settle()
+    change_a_row(cluster, "n3")
     return "n3"
 
 
@@ -86,7 +88,7 @@ def add_a_replica(cluster, notes):
 
 
 @pytest.mark.usefixtures("small_logs")
-@pytest.mark.parametrize("begin", [lose_the_database, resync, join])
+@pytest.mark.parametrize("begin", [lose_the_database, differ, join])
 def test_a_member_goes_on_after_a_power_cut(cluster, notes, offsets, begin):
     kill_in_the_middle(cluster, name := begin(cluster, notes))
     cluster[name].lose_power()
@@ -96,6 +98,20 @@ def test_a_member_goes_on_after_a_power_cut(cluster, notes, offsets, begin):
     notes.assert_everywhere()
     assert beginnings(offsets) == 1
     assert not parts(cluster, name)
+
+
+def test_a_new_incarnation_does_not_go_on_with_a_copy_that_lacks_it(cluster, notes, offsets):
+    kill_in_the_middle(cluster, join(cluster, notes))
+    (part,) = parts(cluster, "n4")
+    begun = part.read_bytes()
+    cluster.lose_disk("n4")
+    part.parent.mkdir(parents=True)
+    part.write_bytes(begun)
+    cluster.start("n4", wait=False)
+    cluster.kill_when("n4", lambda: cluster.log_of("n4").count("has let this machine in") == 2)
+    assert not part.exists()
+    cluster.start("n4").await_ready("n4")
+    notes.assert_everywhere()
 
 
 @pytest.mark.parametrize("source", ["a member", "a replica"])

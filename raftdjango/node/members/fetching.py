@@ -25,16 +25,22 @@ from raftdjango.files.space import is_full
 from raftdjango.files.transfer import DamagedOnItsWay
 from raftdjango.node.compat import says_first_member
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
-from raftdjango.node.database.installing import Download, Unconfirmed, copy_path
+from raftdjango.node.database.installing import (
+    Download,
+    Unconfirmed,
+    copy_path,
+    drop_copies,
+    unfinished_copies,
+)
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.link.calls import NEED_NOT_JOIN, JoinCluster
+from raftdjango.node.link.calls import NEED_NOT_JOIN, GetCopy, JoinCluster
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NO_MEMBER, removed
 from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.opening import open_log
-from raftdjango.node.tasks import until
+from raftdjango.node.tasks import offload, until
 from raftdjango.wire.old_releases import OLD_PEER
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
@@ -79,6 +85,8 @@ class Fetcher:
         self.history = b""
         """The encoded terms of the entries in the copy that was fetched last."""
         self._download = Download(context)
+        self._has_joined_again = False
+        """Whether this machine had been let in, and has been restarted since."""
         self._refusals: dict[str, str] = {}
         self._logged: dict[tuple[str, str], str] = {}
 
@@ -159,6 +167,9 @@ class Fetcher:
         cluster_id = member.identity.cluster if member.identity else b""
         if not cluster_id or (join.replaces and self.identity.cluster_id not in {b"", cluster_id}):
             raise CallFailed("wrong_cluster", "it belongs to another cluster")
+        self._has_joined_again = bool(self.identity.cluster_id) and not join.replaces
+        if not self._has_joined_again and unfinished_copies(self._context):
+            await offload(drop_copies, self._context)  # They lack this incarnation.
         self.identity = with_cluster(self.identity, cluster_id)
         write_identity(self._identity_dir, self.identity)
         self._caller = Caller.of_machine(self._context.settings, self._context.name, self.identity)
@@ -168,10 +179,21 @@ class Fetcher:
             logger.warning("%s", difference)
         return answer.index
 
+    async def _index_begun(self, member: Remote) -> int:
+        """Return the index of the member's copy, if this machine began it after it had joined.
+
+        That copy has the machine as a member, although it lacks the entry of its second request.
+        """
+        if self._has_joined_again and (begun := unfinished_copies(self._context)):
+            head = await member.call(GetCopy(0))
+            if head.digest in begun:
+                return decode_snapshot_meta(head.meta).index
+        return 0
+
     async def _fetch(self, index_min: int, name: str, member: Remote) -> SnapshotMeta:
         context, cluster_id = self._context, self.identity.cluster_id
         try:
-            head = await self._download.ask(member, index_min)
+            head = await self._download.ask(member, await self._index_begun(member) or index_min)
         except CallFailed as refusal:
             # Only a member of this cluster that has applied so much knows that this node is none.
             is_informed = refusal.sender is not None and refusal.sender.cluster == cluster_id

@@ -17,10 +17,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import Locked, remove_database
-from raftdjango.node.database.installing import copy_path, drop_copies, unfinished_copies
+from raftdjango.node.database.installing import copy_path
 from raftdjango.node.errors import NeedsCopy, StartRefused
-from raftdjango.node.limits import COPY_IDLE_S
-from raftdjango.node.tasks import Stopped, offload, unless, wait_for
+from raftdjango.node.tasks import Stopped, offload, unless
 from raftdjango.node.workers.server import WorkerSocket
 
 if TYPE_CHECKING:
@@ -81,19 +80,9 @@ class LifeCycle(ABC):
         self.worker_socket.stop()
         await self._close()
 
-    async def _serve(self) -> None:
-        context = self.context
-        if unfinished_copies(context):
-            # An open database may soon turn out to need the copy, whose sender keeps it this long.
-            await wait_for(context.must_reopen, COPY_IDLE_S)
-            if context.need is None:
-                with suppress(OSError):
-                    await offload(drop_copies, context)
-        await context.must_reopen.wait()
-
     async def _serve_and_reopen(self) -> None:
         stop, context = self._process.stop, self.context
-        await unless(stop, self._serve())
+        await unless(stop, context.must_reopen.wait())
         try:
             if not self.serves_while_fetching:
                 await self._close()

@@ -11,6 +11,7 @@ from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -22,7 +23,8 @@ from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.ops import as_of, rehearsal, sites, timelines, undo
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore_preview import preview
-from raftdjango.ops.verbs import backups
+from raftdjango.ops.verbs import backups, restoring
+from raftdjango.ops.verbs.operation import Dialog
 from raftdjango.sql.integrity import find_damage
 from tests.applier.replica import sql
 from tests.harness.damage import overwrite_page, root_page
@@ -389,3 +391,15 @@ def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
     (check := undo.DatabaseCheck("default")).close()
     with pytest.raises(CommandRefused, match="could not be checked: the restore has ended"):
         check.wait(no_progress)
+
+
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_without_an_archive_the_database_is_checked_beside_the_new_file(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings, has_archive: bool
+) -> None:
+    settings.RAFTDJANGO = {**settings.RAFTDJANGO, "ARCHIVE": shop.folder if has_archive else ""}
+    monkeypatch.setattr(restoring, "database_path", lambda alias: tmp_path / "source")
+    pending = mock.Mock(**{"prepare.side_effect": CommandRefused("It is damaged.")})
+    with pytest.raises(CommandRefused):
+        restoring.Restore("default", Dialog(), file="backup")._restore_whole(pending)
+    assert pending.check.begin.called != has_archive

@@ -8,15 +8,13 @@ import pytest
 
 from raftdjango.files import durable, transfer
 from raftdjango.node.database import copies
-from raftdjango.node.limits import COPY_IDLE_S
+from raftdjango.node.link.calls import Resync
 from raftdjango.node.replica.uplink import Uplink
 from tests.harness import damage
-from tests.node.members import await_log
+from tests.node.members import ask, await_log
 from tests.node.nodes import GROUP
 from tests.node.notes import ENOUGH, Notes, await_compaction
 from tests.node.replicas import add_chain, compact
-from tests.node.test_life_cycle import change_a_row
-from tests.waiting import wait_until
 
 CHUNK_BYTES = 8 * 1024
 MIDDLE = 16 * CHUNK_BYTES
@@ -69,13 +67,6 @@ def lose_the_database(cluster, notes):
     return "n3"
 
 
-def differ(cluster, notes):
-    """Unlike a lost database, this one is open while the copy comes."""
-    cluster.settle()
-    change_a_row(cluster, "n3")
-    return "n3"
-
-
 def join(cluster, notes):
     cluster.add("n4", joins=True)
     cluster.start("n4", wait=False)
@@ -88,7 +79,7 @@ def add_a_replica(cluster, notes):
 
 
 @pytest.mark.usefixtures("small_logs")
-@pytest.mark.parametrize("begin", [lose_the_database, differ, join])
+@pytest.mark.parametrize("begin", [lose_the_database, join])
 def test_a_member_goes_on_after_a_power_cut(cluster, notes, offsets, begin):
     kill_in_the_middle(cluster, name := begin(cluster, notes))
     cluster[name].lose_power()
@@ -169,8 +160,9 @@ def test_a_beginning_that_the_disk_has_changed_is_never_installed(cluster, notes
     assert "it was damaged on its way" in cluster.log_of("r1")
 
 
-def test_a_node_that_needs_no_copy_any_more_deletes_its_beginning(cluster):
-    cluster.kill("n3")
-    (cluster.settings("n3").group_dir(GROUP) / f"copy.{bytes(32).hex()}.part").touch()
+def test_a_member_whose_database_opens_deletes_the_beginning(cluster, notes):
+    ask(cluster, "n3", Resync())
+    kill_in_the_middle(cluster, "n3")
     cluster.start("n3")
-    wait_until(lambda: not parts(cluster, "n3"), "n3 to delete it", 2 * COPY_IDLE_S)
+    notes.assert_everywhere()
+    assert not parts(cluster, "n3")

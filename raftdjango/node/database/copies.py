@@ -8,6 +8,7 @@ has heard the name. The file is then unlinked and kept open, so that it cannot o
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import time
@@ -57,8 +58,7 @@ class Copies(Part):
         """Why the last copy could not be made. The next request gets this as its answer."""
         self._asked_at = 0.0
         for leftover in context.folder.glob("copy.*"):
-            if leftover.suffix != ".part":  # The life cycle may go on with that download.
-                leftover.unlink()
+            leftover.unlink()
 
     def handlers(self) -> Handlers:
         """Return the calls of members. A `Source` takes those of replicas."""
@@ -126,14 +126,8 @@ class Copies(Part):
             except OSError:
                 source.close()
                 raise
-            head = await offload(self._write, source)
-            head.meta = meta
-            head.history.CopyFrom(self._context.history)
-            self._replace(_OpenCopy(os.open(self._path, os.O_RDONLY), index, head))
-            if finding := await offload(check_file, self._path):
-                report_damage(self._context.folder)
-                raise OSError(f"its database is damaged: {finding}")
-            head.name = head.digest
+            await offload(self._write, source)
+            head = await self._offer(index, meta)
         except Exception as error:
             if self._copy is not None and not self._copy.head.name:
                 self._replace(None)
@@ -153,6 +147,22 @@ class Copies(Part):
             await offload(remove_database, self._path)
         self._is_making = False
 
+    async def _offer(self, index: int, meta: bytes) -> CopyPart:
+        """Serve the written file, and give it its name once it has passed the check."""
+        checking = asyncio.create_task(offload(check_file, self._path))  # This takes the longest.
+        try:
+            digest = await offload(digest_of, self._path, self._go_on)
+            head = CopyPart(size=self._path.stat().st_size, digest=digest, meta=meta)
+            head.history.CopyFrom(self._context.history)
+            self._replace(_OpenCopy(os.open(self._path, os.O_RDONLY), index, head))
+            if finding := await checking:
+                report_damage(self._context.folder)
+                raise OSError(f"its database is damaged: {finding}")
+        finally:
+            checking.cancel()
+        head.name = digest
+        return head
+
     def _begin_reading(self, index_min: int) -> tuple[sqlite3.Connection, int]:
         database = self._context.database
         # Leave space for the log: helping another node must not stop this one.
@@ -171,13 +181,12 @@ class Copies(Part):
             raise OSError("the log was compacted just now")
         return encode_snapshot_meta(meta)
 
-    def _write(self, source: sqlite3.Connection) -> CopyPart:
-        def go_on(done: int, total: int) -> None:
-            self._tasks.check()
-
+    def _write(self, source: sqlite3.Connection) -> None:
         with closing(source):
-            copy_database(source, self._path, progress=go_on)
-        return CopyPart(size=self._path.stat().st_size, digest=digest_of(self._path, go_on))
+            copy_database(source, self._path, progress=self._go_on)
+
+    def _go_on(self, done: int, total: int) -> None:
+        self._tasks.check()
 
 
 def _read_and_close(descriptor: int, offset: int) -> bytes:

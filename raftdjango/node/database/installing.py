@@ -1,6 +1,7 @@
 """Downloads another node's copy of the database, and puts it in the place of this node's.
 
-An unfinished copy has its digest in its name, so that the transfer goes on after a restart too.
+An unfinished copy has its digest in its name, so that the transfer goes on after a restart too,
+unless the database can be opened. That deletes it, since such a node asks for a newer copy.
 
 A damaged file is moved away first. If the file has no data then, and no process has it open, the
 copy takes its name. Otherwise the copy goes into it in one transaction.
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-ASK_AGAIN_S = 0.05, 0.5
+ASK_AGAIN_S = 0.05, 0.2
 """The first and the longest pause between two requests while the other node makes its copy."""
 PROGRESS_S = 5.0
 LOCK_WAIT_S = 2.0

@@ -99,10 +99,11 @@ def test_a_new_incarnation_does_not_go_on_with_a_copy_that_lacks_it(cluster, not
     part.parent.mkdir(parents=True)
     part.write_bytes(begun)
     cluster.start("n4", wait=False)
-    cluster.kill_when("n4", lambda: cluster.log_of("n4").count("has let this machine in") == 2)
-    assert not part.exists()
+    identity, cluster_id = part.with_name("identity.json"), cluster.status("n1")["cluster_id"]
+    cluster.kill_when("n4", lambda: identity.exists() and cluster_id in identity.read_text())
     cluster.start("n4").await_ready("n4")
     notes.assert_everywhere()
+    assert len(offsets) == 2
 
 
 @pytest.mark.parametrize("source", ["a member", "a replica"])

@@ -12,7 +12,8 @@ A member that did not receive the file copies another member's database instead.
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager
+import sys
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
@@ -35,6 +36,7 @@ from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.shard_files import check_is_of_shard, check_keys
 from raftdjango.ops.status import get_status, wait_for_leader, wait_until_open
+from raftdjango.ops.undo import DatabaseCheck
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
@@ -69,6 +71,9 @@ class PendingRestore:
         """The prepared file, which the caller may read for a preview until `send`."""
         self.size = 0
         """Its size in bytes."""
+        self._until_ms = sys.maxsize
+        self.check = DatabaseCheck(alias)
+        """That of the present database, for the backup that undoes the restore."""
 
     def prepare(self, source: Path, progress: Progress) -> None:
         """Make a replicable copy of `source`, or raise `CommandRefused` with all obstacles."""
@@ -99,7 +104,7 @@ class PendingRestore:
             for row in status["members"]
             if row["wanted"] != "leaving"
         ]
-        until_ms = node_client(self._alias).cluster_time_ms() + KEPT_MS
+        until_ms = self._until_ms = node_client(self._alias).cluster_time_ms() + KEPT_MS
         others = [member for member in members if member.name != status["node"]]
         errors = FileUpload(self._alias, self.path, digest, until_ms).send(others, on_sent)
         voters_without_file = sum(member.voter and member.name in errors for member in others)
@@ -123,7 +128,8 @@ class PendingRestore:
         """
         client = node_client(self._alias)
         proposal_id = proposal_ids.next()
-        expires_at_ms = client.cluster_time_ms() + int(2000 * APPLY_TIMEOUT_S)
+        # The operator may have taken a day to answer, and no node could apply it without the file.
+        expires_at_ms = min(client.cluster_time_ms() + int(2000 * APPLY_TIMEOUT_S), self._until_ms)
         command = encode_command(Command(proposal_id, expires_at_ms, Restore(digest)))
         try:
             outcome = client.propose(proposal_id, command, timeout_s=APPLY_TIMEOUT_S, patient=True)
@@ -161,7 +167,9 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
                 )
             ) from error
         try:
-            yield PendingRestore(alias, path, timeout_s)
+            restore = PendingRestore(alias, path, timeout_s)
+            with closing(restore.check):
+                yield restore
         finally:
             remove_database(path)
     finally:
@@ -188,6 +196,8 @@ class FileUpload:
                 self._send(member, progress)
             except OSError as error:
                 return str(error)
+            finally:
+                self._sent.pop(member.name, None)
             return ""
 
         errors = map_in_threads(try_to_send, members)
@@ -211,4 +221,3 @@ class FileUpload:
                 if arrived <= offsets[-1]:
                     window = 1
                 progress(min(self._sent.values()), self._size)
-        del self._sent[member.name]

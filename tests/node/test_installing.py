@@ -79,6 +79,19 @@ def test_it_goes_into_a_file_that_a_worker_has_open(context):
         assert read(worker) == "new"
 
 
+@pytest.mark.parametrize("page_size", [1024, 8192])
+def test_it_goes_into_a_file_with_another_page_size(context, page_size):
+    with closing(sqlite3.connect(copy_path(context))) as copy:
+        copy.executescript(f"""
+            PRAGMA journal_mode = DELETE; PRAGMA page_size = {page_size}; VACUUM;
+            PRAGMA journal_mode = WAL;
+        """)
+    with closing(sqlite3.connect(context.database)) as worker:
+        assert read(worker) == "old"
+        assert not is_moved_in(context)
+        assert read(worker) == "new"
+
+
 def test_a_worker_that_connects_just_then_cannot_read_the_former_file(context):
     with closing(sqlite3.connect(context.database)) as worker:
         assert is_moved_in(context)
@@ -101,6 +114,16 @@ def test_it_goes_into_an_empty_file_since_a_worker_of_that_leaves_no_trace(conte
 def test_it_goes_into_a_file_on_another_file_system(context):
     with mock.patch.object(Path, "replace", side_effect=OSError(errno.EXDEV, "Cross-device link")):
         assert not is_moved_in(context)
+
+
+@pytest.mark.parametrize("applied_index", [0, 1])
+def test_a_copy_that_was_deleted_does_not_empty_the_database(context, applied_index):
+    context.applied_index = applied_index
+    copy_path(context).unlink()
+    with pytest.raises(FileNotFoundError):
+        install(context)
+    with closing(sqlite3.connect(context.database)) as connection:
+        assert read(connection) == "old"
 
 
 def test_the_free_space_that_is_asked_for_is_that_of_the_manual(context, monkeypatch):

@@ -74,7 +74,7 @@ class LocksHost(KeeperHost, Protocol):
         """Name the process that keeps this node from applying entries. Empty means none."""
 
     def send_lock_message(self, to: str, message: LockMessage) -> None:
-        """Send a message to another node. It may be lost, and a KEEP may wait for the next."""
+        """Send a message to another node. The message may be lost."""
 
 
 @dataclass(slots=True, eq=False)
@@ -127,7 +127,6 @@ class _Transaction:
     wanted_at: float = float("-inf")
     waiter_holds_another: bool = False
     confirmed_at: float = float("-inf")
-    has_changed_leader: bool = False
 
 
 class Locks:
@@ -234,16 +233,6 @@ class Locks:
         self._awaiting_apply.discard(token)
         if self._transactions.pop(token, None) is not None:
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
-
-    def on_outcome(self, token: bytes) -> None:
-        """Forget a transaction whose proposal this node has applied.
-
-        The leader that appended it has ended its locks. Only a later one may still keep them.
-        """
-        transaction = self._transactions.get(token)
-        if transaction is not None and not transaction.has_changed_leader:
-            del self._transactions[token]
-        self.end(token)
 
     def drain(self) -> None:
         """Before this node stops, ask a local holder to yield and refuse further write locks."""
@@ -429,7 +418,6 @@ class Locks:
         self._has_leader, self._is_welcomed = host.leader is not None, False
         self._last_leader = host.leader or self._last_leader
         for transaction in list(self._transactions.values()):
-            transaction.has_changed_leader = True
             if (request := transaction.request) is not None:
                 request.reset()
                 # Later entries may be lost with the leader that named them.

@@ -35,7 +35,7 @@ def test_a_lost_message_only_delays(cluster, n2, n3, kind):
     assert (len(lost), n3.has(b"second")) == (1, True)
 
 
-def test_a_short_wait_and_the_end_of_a_write_need_no_messages(cluster, n2, n3):
+def test_a_short_wait_needs_no_message(cluster, n2, n3):
     said = overhear(cluster)
     for number in range(10):
         first, second = b"first %d" % number, b"second %d" % number
@@ -45,7 +45,7 @@ def test_a_short_wait_and_the_end_of_a_write_need_no_messages(cluster, n2, n3):
         n2.write(first)
         n3.write(second)
     kinds = [LockMessage.Kind.Name(item.kind) for item in said]
-    assert (kinds.count("GRANTED"), kinds.count("END"), is_idle(cluster)) == (20, 0, True)
+    assert (kinds.count("GRANTED"), is_idle(cluster)) == (20, True)
     assert kinds.count("WAITING") < 10
 
 

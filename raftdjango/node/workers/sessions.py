@@ -172,8 +172,7 @@ class WorkerSession:
             is_sent_back = isinstance(result, NodeRefusal) and result.reason is Reason.LOCKED
             if propose.proposal_id in self._locking and not is_sent_back:
                 self._locking.discard(propose.proposal_id)
-                end = self._locks.end if isinstance(result, NodeRefusal) else self._locks.on_outcome
-                end(propose.proposal_id)
+                self._locks.end(propose.proposal_id)
             if isinstance(result, NodeRefusal):
                 self._refuse(sequence, result)
             else:

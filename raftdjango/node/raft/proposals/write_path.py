@@ -13,7 +13,6 @@ from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals.forwarded import Forwards
 from raftdjango.node.raft.proposals.leader import Intake
 from raftdjango.node.raft.proposals.pending import Proposals
-from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.placement import NotAppended, Placement
 from raftdjango.write_lock.node import Locks
 
@@ -39,7 +38,7 @@ class WritePath:
     ) -> None:
         """`overloaded` says whether too many entries wait for the log writer or the applier."""
         self._state, self._raft_loop = state, raft_loop
-        self._send, self._queue = state.transport.send, state.transport.queue
+        self.send_lock_message = self._send = state.transport.send
         self.held_up, self.now = database.held_up, state.now
         self.locks = Locks(self, election_timeout_s=state.settings.election_timeout_ms / 1000)
         self._intake = Intake(
@@ -79,15 +78,7 @@ class WritePath:
     def _forward(self, to: str, proposal_id: bytes, command: bytes) -> None:
         self._send(to, Forward(proposal_id=proposal_id, command=command))
 
-    # -- what `Locks` calls and reads, besides two attributes ----------------------------------
-
-    def send_lock_message(self, to: str, message: LockMessage) -> None:
-        """Send a message at once, except that a KEEP waits in the queue for the next message.
-
-        The leader needs a holder's row locks only when it asks for them. The node then answers
-        with READY, which takes the queued KEEP along.
-        """
-        (self._queue if message.kind == LockMessage.KEEP else self._send)(to, message)
+    # -- what `Locks` calls and reads, besides three attributes --------------------------------
 
     def retry_held(self, proposal_id: bytes) -> None:
         """Try again to append a proposal that was held back for a lock."""

@@ -129,7 +129,14 @@ class PendingRestore:
         client = node_client(self._alias)
         proposal_id = proposal_ids.next()
         # The operator may have taken a day to answer, and no node could apply it without the file.
-        expires_at_ms = min(client.cluster_time_ms() + int(2000 * APPLY_TIMEOUT_S), self._until_ms)
+        if (now_ms := client.cluster_time_ms()) >= self._until_ms:
+            raise CommandRefused(
+                gettext(
+                    "Nothing was changed, since the members keep the file only for a day. Run the "
+                    "command again."
+                )
+            )
+        expires_at_ms = min(now_ms + int(2000 * APPLY_TIMEOUT_S), self._until_ms)
         command = encode_command(Command(proposal_id, expires_at_ms, Restore(digest)))
         try:
             outcome = client.propose(proposal_id, command, timeout_s=APPLY_TIMEOUT_S, patient=True)

@@ -112,11 +112,24 @@ def test_the_entry_expires_no_later_than_the_members_delete_the_file(
     monkeypatch.setattr(restore, "FileUpload", lambda *_: SimpleNamespace(send=lambda *_: {}))
     digest, _ = pending.send(quiet, quiet)
     propose = mock.Mock(side_effect=CommitUncertain("No leader."))
-    client = SimpleNamespace(cluster_time_ms=lambda: 2 * restore.KEPT_MS, propose=propose)
+    client = SimpleNamespace(cluster_time_ms=lambda: restore.KEPT_MS, propose=propose)
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
     with pytest.raises(CommandRefused):
         pending.commit(digest)
     assert decode_command(propose.call_args.args[1]).expires_at_ms == 1000 + restore.KEPT_MS
+
+
+def test_no_entry_is_proposed_once_the_file_has_expired(
+    pending: PendingRestore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore, "FileUpload", lambda *_: SimpleNamespace(send=lambda *_: {}))
+    digest, _ = pending.send(quiet, quiet)
+    propose = mock.Mock(side_effect=CommitUncertain("It is no longer remembered."))
+    client = SimpleNamespace(cluster_time_ms=lambda: 2 * restore.KEPT_MS, propose=propose)
+    monkeypatch.setattr(restore, "node_client", lambda alias: client)
+    with pytest.raises(CommandRefused, match=r"Nothing was changed.* Run the command again"):
+        pending.commit(digest)
+    propose.assert_not_called()
 
 
 def test_the_progress_of_an_upload_does_not_stay_with_a_member_that_has_failed(

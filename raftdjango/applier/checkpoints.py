@@ -29,13 +29,17 @@ class Checkpoints:
         self._allowed_at_commit = True
         self._thread: threading.Thread | None = None
 
+    @property
+    def _is_under_way(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
     def allow_at_commit(self, *, allowed: bool) -> None:
         """Set whether a COMMIT may make a checkpoint. It never may while the thread makes one.
 
         The same holds for truncating the write-ahead log, which takes seconds if that has gigabytes.
-        That is left to a later COMMIT that restarts the log.
+        That is left to `truncate`, or to a later COMMIT that restarts the log.
         """
-        allowed = allowed and not (self._thread and self._thread.is_alive())
+        allowed = allowed and not self._is_under_way
         if self._allowed_at_commit is not allowed:
             self._connection.execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES if allowed else 0}")
             kept_bytes = WAL_KEPT_BYTES if allowed else -1
@@ -67,6 +71,16 @@ class Checkpoints:
             self.wait()
             self._thread = None
             self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+
+    def truncate(self) -> None:
+        """Empty the write-ahead log, unless the background thread or a worker still uses it."""
+        if self._is_under_way:
+            return
+        # From another connection this would look like another program's write. PASSIVE copies the
+        # pages first, because TRUNCATE would keep SQLite's write lock from the workers meanwhile.
+        with suppress(sqlite3.Error):
+            self._connection.execute("PRAGMA main.wal_checkpoint(PASSIVE)").fetchall()
+            self._connection.execute("PRAGMA main.wal_checkpoint(TRUNCATE)").fetchall()
 
     def wait(self) -> None:
         """Wait until the background checkpoint has ended, if there is one."""

@@ -192,6 +192,10 @@ class Applier:
         """Wait for the end of a background checkpoint, whose thread has the database open."""
         self._checkpoints.wait()
 
+    def truncate_wal(self) -> None:
+        """Give back the space of SQLite's write-ahead log, if nobody uses that now."""
+        self._checkpoints.truncate()
+
     @property
     def _may_have_committed(self) -> bool:
         """Whether a COMMIT has failed in a way that leaves its outcome open."""

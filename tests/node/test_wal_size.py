@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from raftdjango.applier import Applier
 from raftdjango.entries import Restore
 from raftdjango.node.database import local
 from raftdjango.node.link.calls import Upload
@@ -68,9 +69,7 @@ def test_once_a_reader_has_ended_which_holds_up_no_write(cluster, name):
 def test_the_event_loop_applies_nothing_meanwhile(cluster, monkeypatch):
     """Only one thread at a time may use the applier's connection."""
     begun, ends = [], Event()
-    monkeypatch.setattr(
-        local.LocalDatabase, "_truncate_wal", lambda self: begun.append(self) or ends.wait()
-    )
+    monkeypatch.setattr(Applier, "truncate_wal", lambda self: begun.append(self) or ends.wait())
     write_long_note(cluster, "n1", 1, LARGE)
     wait_until(lambda: len(begun) == 2, "both nodes to begin")
     cluster.begin(write, cluster, cluster.client("n1"), 2)

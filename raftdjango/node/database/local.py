@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +18,8 @@ from raftdjango.node.tasks import every, next_tick, offload
 from raftdjango.system_tables.members import read_members
 
 if TYPE_CHECKING:
+    import sqlite3
+
     from raftdjango.applier import Applier
     from raftdjango.node.context import Context
     from raftdjango.node.database.applier_runner import ApplierOwner
@@ -112,15 +113,7 @@ class LocalDatabase(Part):
             await asyncio.sleep(next_tick(loop, WAL_LOOK_S) - loop.time())
             with suppress(OSError):
                 if wal.stat().st_size > WAL_KEPT_BYTES:
-                    await offload(self.applier.finish_checkpoint)  # Entries need not wait for it.
-                    self.runner.do_if_idle(self._truncate_wal)
-
-    def _truncate_wal(self) -> None:
-        self.applier.finish_checkpoint()  # Checkpoints must not overlap: see `checkpoints.py`.
-        # From another connection this would look like another program's write. It waits for no
-        # worker: if one uses the log, the next attempt will do.
-        with suppress(sqlite3.Error):
-            self.connection.execute("PRAGMA main.wal_checkpoint(TRUNCATE)").fetchall()
+                    self.runner.do_if_idle(self.applier.truncate_wal)
 
     def _look_at_applier(self) -> None:
         current = None if self.runner.has_ended else self.applier.current

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from itertools import groupby
-from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive.errors import ArchiveError
@@ -106,7 +104,7 @@ class Dating:
     def __init__(self, timeline: Timeline, *wanted_ms: int, present: Present | None = None) -> None:
         """`wanted_ms` are the times that will be asked for."""
         self._timeline = timeline
-        jumps = list(self._jumps(wanted_ms))
+        jumps = [each for each in self._jumps(wanted_ms) if each.is_noticeable]
         around = zip([None, *jumps], jumps, [*jumps[1:], None], strict=False)
         self._doubts = [self._doubt(*each) for each in around if self._is_of_a_clock(each[1])]
         if present is not None:
@@ -189,11 +187,15 @@ class Dating:
             last = points[-1]
 
     def _jumps(self, wanted_ms: tuple[int, ...]) -> Iterator[Jump]:
-        runs = [[*run] for _, run in groupby(self._points(wanted_ms), attrgetter("time_ms"))]
-        for run, following in zip(runs, [*runs[1:], runs[-1][-1:]], strict=True):
-            jump = Jump(run[0], following[0], run[-1].cluster_ms - run[0].cluster_ms)
-            if jump.is_noticeable:
-                yield jump
+        """Yield the step from each run of equal times to the next. There may be millions."""
+        points = self._points(wanted_ms)
+        first = last = next(points)
+        for point in points:
+            if point.time_ms != first.time_ms:
+                yield Jump(first, point, last.cluster_ms - first.cluster_ms)
+                first = point
+            last = point
+        yield Jump(first, last, last.cluster_ms - first.cluster_ms)
 
     def _is_of_a_clock(self, jump: Jump) -> bool:
         """Return whether neither a busy node nor an outage explains a jump."""

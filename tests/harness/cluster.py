@@ -192,6 +192,9 @@ class Cluster:
     def add_three_replicas(self) -> None:
         """Start two replicas of members and a replica of a replica, and wait for them."""
         for name, source in {"r1": "n1", "r2": "r1", "r3": "n3"}.items():
+            # Otherwise it begins with another source, and its move costs a transaction its lock.
+            if source in self.replicas:
+                self.await_ready(source)
             self.add_replica(name, source)
         for name in self.replicas:
             self.await_ready(name)

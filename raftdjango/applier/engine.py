@@ -193,7 +193,7 @@ class Applier:
         self._checkpoints.wait()
 
     def truncate_wal(self) -> None:
-        """Give back the space of SQLite's write-ahead log, if nobody uses that now."""
+        """Give back the space of SQLite's write-ahead log, unless a checkpoint or a worker uses it."""
         self._checkpoints.truncate()
 
     @property

@@ -41,7 +41,7 @@ class Neighbours:
             f"Another cluster writes to the archive in {self._archive.place.label} too, in "
             f"{folders}. Commands here leave that alone. Give the site that came later, such as "
             "staging, an ARCHIVE of its own, and restart its raftnodes. Then move that site's "
-            "folder out of this archive, which ends this warning within a minute, or wait a day."
+            "folder out of this archive, which ends this warning a little later, or wait a day."
         )
 
     def look(self, own_name: str, now_ms: int) -> None:
